@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import re
+import runpy
 from pathlib import Path
 
 import hypothesis
@@ -24,6 +25,8 @@ def checkout() -> Path:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "extended: a slow test of which CI runs a share; tests/extended.txt lists them")
+    if any((CHECKOUT / "core" / "src").rglob("*.abi3.so")):  # those of an editable installation may be outdated
+        runpy.run_path(str(CHECKOUT / "core" / "native" / "build.py"))["compile_extensions"](CHECKOUT / "core")
     forking.install()
     # Hypothesis would parse all our modules for constants, and any change to them would then change its examples.
     providers.is_local_module_file = lambda _: False

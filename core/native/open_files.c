@@ -23,28 +23,15 @@
 #include <time.h>
 #include <unistd.h>
 
-#define UNCHANGED_S 2 /* times are coarse: a directory that changed so recently may change again without showing it */
+#include "open_file.h"
 
-/* Identifies a directory for as long as no name in it changes. It is all zeros if that is unknown. */
-struct stamp {
-    uint64_t inode, device;
-    int64_t seconds, nanoseconds;
-};
+#define UNCHANGED_S 2 /* times are coarse: a directory that changed so recently may change again without showing it */
 
 /* A bytearray that is all zeros at first. It caches the stamp of the directory of the first file that uses it. */
 struct path_cache {
     struct stamp stamp;
     size_t length;
     char directory[];
-};
-
-/* A bytearray with the result of identify, and the path. No other file gets the inode number of an open one. */
-struct open_file {
-    uint64_t inode;
-    uint32_t major, minor;
-    int64_t fd;
-    struct stamp right_at;
-    char path[];
 };
 
 static void fill_cache(struct path_cache *cache, const char *path, size_t length)
@@ -73,23 +60,6 @@ static const struct stamp *stamp_of(const char *path, struct path_cache *cache, 
         fill_cache(cache, path, length);
     int is_cached = cache->stamp.inode && cache->length == length && !memcmp(cache->directory, path, length);
     return is_cached ? &cache->stamp : NULL;
-}
-
-/* Whether the path still leads to the file, and the file has at least `bytes`: a write must not extend a file that
-   was truncated. If the directory's stamp is unchanged, neither is checked. */
-static int has_its_name(struct open_file *file, const struct stamp *stamp, uint64_t bytes)
-{
-    if (stamp != NULL && !memcmp(stamp, &file->right_at, sizeof *stamp))
-        return 1;
-    struct statx found;
-    /* Where a link leads can change outside of the directory. */
-    if (statx(AT_FDCWD, file->path, stamp == NULL ? 0 : AT_SYMLINK_NOFOLLOW, STATX_INO | STATX_SIZE, &found) != 0 ||
-        found.stx_ino != file->inode || found.stx_dev_major != file->major || found.stx_dev_minor != file->minor ||
-        found.stx_size < bytes)
-        return 0;
-    if (stamp != NULL)
-        file->right_at = *stamp;
-    return 1;
 }
 
 static PyObject *identify(PyObject *module, PyObject *descriptor)
@@ -157,21 +127,6 @@ static PyObject *write_cached(PyObject *module, PyObject *const *arguments, Py_s
     return transfer(arguments, count, 0);
 }
 
-static PyObject *is_named(PyObject *module, PyObject *given)
-{
-    (void)module;
-    if (!PyByteArray_Check(given) || PyByteArray_Size(given) <= (Py_ssize_t)sizeof(struct open_file)) {
-        PyErr_SetString(PyExc_TypeError, "an open file is needed");
-        return NULL;
-    }
-    struct open_file *file = (struct open_file *)PyByteArray_AsString(given);
-    int named;
-    Py_BEGIN_ALLOW_THREADS
-    named = has_its_name(file, NULL, 0);
-    Py_END_ALLOW_THREADS
-    return PyBool_FromLong(named);
-}
-
 struct part {
     struct open_file *file;
     long long offset;
@@ -185,7 +140,7 @@ static int read_part(const struct part *part, char *buffer, int flags)
 }
 
 /* All parts in order, so that a later one may cover an earlier one. */
-static int read_in_order(const struct part *parts, Py_ssize_t count, char *buffer, int waits)
+static int read_in_order(const struct part *parts, Py_ssize_t count, char *buffer)
 {
     int complete = 1;
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -193,8 +148,6 @@ static int read_in_order(const struct part *parts, Py_ssize_t count, char *buffe
             return 0;
         if (complete && read_part(&parts[i], buffer, RWF_NOWAIT))
             continue;
-        if (!waits)
-            return 0;
         /* The disk works on all missing parts at once. Unlike a read, this fetches no more than the part. */
         complete = 0;
         if (i)
@@ -211,9 +164,9 @@ static PyObject *read_parts(PyObject *module, PyObject *arguments)
     (void)module;
     PyObject *given, *result = NULL;
     Py_buffer view;
-    int waits, complete;
+    int complete;
     /* A tuple of tuples keeps its files open while other threads run. */
-    if (!PyArg_ParseTuple(arguments, "O!w*p", &PyTuple_Type, &given, &view, &waits))
+    if (!PyArg_ParseTuple(arguments, "O!w*", &PyTuple_Type, &given, &view))
         return NULL;
     Py_ssize_t count = PyTuple_Size(given);
     struct part *parts = PyMem_Calloc(count + 1, sizeof *parts);
@@ -234,7 +187,7 @@ static PyObject *read_parts(PyObject *module, PyObject *arguments)
         part->file = (struct open_file *)PyByteArray_AsString(file);
     }
     Py_BEGIN_ALLOW_THREADS
-    complete = read_in_order(parts, count, view.buf, waits);
+    complete = read_in_order(parts, count, view.buf);
     Py_END_ALLOW_THREADS
     result = PyBool_FromLong(complete);
 done:
@@ -328,7 +281,6 @@ done:
 
 static PyMethodDef functions[] = {
     {"identify", identify, METH_O, "The identity of the open file; None if transfers cannot be made with it."},
-    {"is_named", is_named, METH_O, "Whether the path still leads to the file."},
     {"read_cached", (PyCFunction)(void (*)(void))read_cached, METH_FASTCALL, "Whether the page cache filled the buffer; None: the disk has to."},
     {"write_cached", (PyCFunction)(void (*)(void))write_cached, METH_FASTCALL, "Whether all was written."},
     {"read_parts", read_parts, METH_VARARGS, "Whether each (file, offset, begin, end) has filled that range of the buffer."},

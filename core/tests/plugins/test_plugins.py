@@ -147,8 +147,8 @@ def test_broken_says_why(install, host, source, message):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (2, 0)", "written for plugin API 2.0, this is 1.5"),
-        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (1, 6)", "written for plugin API 1.6, this is 1.5"),
+        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (2, 0)", "written for plugin API 2.0, this is 1.6"),
+        ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (1, 7)", "written for plugin API 1.7, this is 1.6"),
         ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = (0, 9)", "written for plugin API 0.9"),
         ("SHEEPDOG_API = (1, 0)", "", "does not state SHEEPDOG_API"),
         ("SHEEPDOG_API = (1, 0)", "SHEEPDOG_API = '1.0'", "does not state SHEEPDOG_API"),

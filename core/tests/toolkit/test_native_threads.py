@@ -39,11 +39,10 @@ def test_transfers(tmp_path):
     def work(number):
         at, buffer = 3 * number * BLOCK, bytearray(3 * BLOCK)
         one, two, three = (DATA[at + part * BLOCK :][:BLOCK] for part in range(3))
-        assert native.is_named(ticket) and native.write_cached(ticket, one, at, None)
+        assert native.write_cached(ticket, one, at, None)
         assert native.write_parts(((ticket, at + BLOCK, two),), True) == 1
         assert native.write_pieces(ticket.fd, three, at + 2 * BLOCK, 1000) == BLOCK
-        if not native.read_parts(((ticket, at, 0, len(buffer)),), buffer, True):
-            pytest.skip("this file system has no RWF_NOWAIT")
+        assert native.read_parts(((ticket, at, 0, len(buffer)),), buffer)
         return buffer == one + two + three
 
     assert all(together(work))
@@ -80,8 +79,8 @@ def test_encryption(monkeypatch):
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.sampled_from(["move away", "move back", "replace", "remove", "link"]), max_size=6))
-def test_is_named(tmp_path_factory, steps):
-    """It agrees with ``os.stat``, whatever happens to the file's name."""
+def test_names_are_checked(tmp_path_factory, steps):
+    """A transfer agrees with ``os.stat``, whatever happens to the file's name."""
     directory = tmp_path_factory.mktemp("names")
     (path := directory / "file").touch()
     ticket, other = ticket_of(path), directory / "other"
@@ -95,4 +94,5 @@ def test_is_named(tmp_path_factory, steps):
             if step != "remove":
                 path.touch() if step == "replace" else path.symlink_to(other)
 
-        assert native.is_named(ticket) == (path.exists() and os.path.samestat(path.stat(), os.fstat(ticket.fd)))
+        is_named = native.read_parts(((ticket, 0, 0, 0),), bytearray())
+        assert is_named == (path.exists() and os.path.samestat(path.stat(), os.fstat(ticket.fd)))

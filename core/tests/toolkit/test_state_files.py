@@ -114,3 +114,21 @@ def test_an_older_copy_does_not_replace_an_unreadable_file(base, monkeypatch):
 
     with pytest.raises(OSError, match="has no current copy; try again"):
         protect(str(base), "identity", lambda *_: pytest.fail("it is replaced"))
+
+
+def test_a_copy_that_was_unreadable_during_a_write_is_outdated(base, monkeypatch):
+    """It returns with its old content, and must not win against the file."""
+    newest, plain = b'{"generation": 3}', os.stat
+
+    def refuse(path):
+        if "/copies" in str(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+        return path
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", lambda path, **options: plain(refuse(path), **options))
+        patch.setattr(state_files, "open", lambda path, mode: open(refuse(path), mode), raising=False)  # noqa: SIM115
+        patch.setattr(state_files, "write_copy", lambda *_: None)
+        write_state_file(str(base), "identity", newest)
+
+    assert read_state_file(str(base), "identity") == newest and ATTRIBUTE in os.listxattr(base / "identity")

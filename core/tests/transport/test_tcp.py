@@ -136,6 +136,19 @@ class TestTcp(TransportKit):
         await until(lambda: not receiver.channel.is_there(), "the doubt")
         await until(lambda: receiver.ended, "the end")
 
+    @pytest.mark.parametrize("anyio_backend", [ASYNCIO, UVLOOP])
+    async def test_closed_while_paused(self, transport, listen_address, monkeypatch):
+        """The host of a killed program answers the probes, which must not keep its connection open."""
+        monkeypatch.setattr(streams, "HEARD_MS", 1500)
+        server = await self.serve(transport, listen_address)
+        host, _, port = server.address.rpartition(":")
+        with socket.create_connection((host, int(port))):
+            await until(lambda: server.receivers, "the connection")
+            (receiver,) = server.receivers
+            receiver.channel.pause_reading()
+
+        await until(lambda: not receiver.channel.is_there() and receiver.ended, "the end")
+
     async def test_gone_unseen(self, transport, listen_address, monkeypatch):
         """A connection whose other end vanished without a word is doubted after a while, and then ended by its host."""
         monkeypatch.setattr(streams, "HEARD_MS", 60_000)

@@ -467,3 +467,23 @@ def test_damage_from_before_the_migration_is_confined(disk):
 
     assert set(CONTENTS) - readable(store) == {key(1, 4)} and store.integrity.has_lost
     assert CONTENTS[key(1, 4)] in packs(disk)[2].read_bytes()
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.EBADMSG, errno.ENOENT])
+def test_a_pack_that_is_away_during_a_start_keeps_its_checksums(disk, code, monkeypatch):
+    """Without them, the next start would trust its bad blocks."""
+    filled(disk).close()
+    pack = str(packs(disk)[1])
+    sides = {path: path.read_bytes() for path in disk.glob("packs/00000002.*") if str(path) != pack}
+
+    def failing(call, path, *words, **options):
+        if path == pack:
+            raise OSError(code, os.strerror(code), path)
+        return call(path, *words, **options)
+
+    with monkeypatch.context() as patch:
+        for name in ("stat", "lstat", "open"):
+            patch.setattr(os, name, partial(failing, getattr(os, name)))
+        thin_store(disk).close()
+
+    assert sides and {path: path.read_bytes() for path in sides} == sides

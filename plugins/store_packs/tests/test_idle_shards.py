@@ -121,12 +121,8 @@ def test_no_write_without_the_flush(node, monkeypatch):
     assert NEW not in packs(node.disk)[0].read_bytes()
 
 
-def test_read_meets_a_new_epoch(node, monkeypatch):
+def test_read_meets_a_new_epoch(node):
     """A shard that may have become outdated while the read waited is not served."""
-    get(node.store, KEYS[0])  # opens its pack
-    monkeypatch.setattr(node.packs, "try_read_into", Mock(return_value=None))
-    monkeypatch.setattr(node.store, "locate", None)
-    node.shards._ring = Mock(read=lambda _, done: node.submit(int, lambda *_: done(True)) or True)
     answers = node.ask(node.shards.read, [(KEYS[0], BLOCK, BLOCK)], lambda: setattr(node.shards, "gate", bool))
 
     assert answers == [(Result.NETWORK_ERROR, None)]

@@ -73,8 +73,7 @@ def test_a_lost_layer_is_noticed(tmp_path, monkeypatch, damage):
 def test_one_call_reads_all_layers(tmp_path, monkeypatch):
     """The interpreter does not make a transfer for each run of blocks."""
     store, content = layered(tmp_path, monkeypatch, filled=True)
-    for name in ("read", "read_cached"):
-        monkeypatch.delattr(files.PackFiles, name)
+    monkeypatch.delattr(files.PackFiles, "read")
     buffer = bytearray(SIZE)
     store.read_into(HEAD, memoryview(buffer), offset_bytes=0)
 

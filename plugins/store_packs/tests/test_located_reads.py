@@ -114,6 +114,29 @@ async def test_damage_is_not_served(tmp_path, damage):
 
 
 @pytest.mark.anyio
+async def test_parts_of_blocks(tmp_path):
+    """They need no worker thread either. A small read of an erasure-coded volume is such a part in each shard."""
+    async with reading(tmp_path) as node:
+        ranges = [(0, 512), (BLOCK - 1, 2), (BLOCK + 2048, 2048), (3 * BLOCK + 5, 2 * BLOCK)]
+        answers = await node.read([(KEY, *one) for one in ranges])
+
+        assert answers == [(0, DATA[at : at + length]) for at, length in ranges]
+        assert not node.attempts.called
+
+
+def test_the_event_loop_reads_no_file(tmp_path):
+    """Not even cached bytes: Linux may read ahead or read an extent tree, and waits for the disk to take that."""
+    with closing(Node(tmp_path)) as node:
+        create(node.store, KEY, DATA, durable=True)
+    with closing(Node(tmp_path)) as node:
+        assert get(node.store, KEY) == DATA
+
+        assert node.packs.try_read_into(KEY, memoryview(bytearray(BLOCK)), offset_bytes=0) is None
+        assert node.packs.try_summary(KEY) is None
+        assert not node.packs.try_write(KEY, b"a part of a block", offset_bytes=0)
+
+
+@pytest.mark.anyio
 async def test_lost_checksums(tmp_path):
     """A short read of the side file leaves the decision to the store, which serves the blocks unverified."""
     async with reading(tmp_path) as node:
@@ -140,7 +163,7 @@ async def test_abandoned_buffer_is_not_served(tmp_path):
         ((result, data),) = await node.read([(KEY, 0, BLOCK)], node.ring.abandon)
 
         assert (result, data) == (0, DATA[:BLOCK])
-        assert all(data is not buffer for _, buffer, _, _ in node.starts.call_args.args[1])
+        assert all(data is not buffer for _, buffer, *_ in node.starts.call_args.args[1])
 
 
 @pytest.mark.anyio

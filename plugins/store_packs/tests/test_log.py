@@ -78,7 +78,7 @@ CHANGES = {
     "write to a hole": (lambda store, one: store.write(one, SMALL, offset_bytes=SIZE, durable=True), ["log"]),
     "first write": (lambda store, one: create(store, key(3, one.oid & 1), SMALL, 4 << 20, durable=True), ["log"]),
     "copy on write": (copy_on_write, ["log"]),
-    "large write": (lambda store, one: store.write(one, LARGE, offset_bytes=0, durable=True), ["log", "pack"]),
+    "large write": (lambda store, one: store.write(one, LARGE, offset_bytes=0, durable=True), ["log", "pack", "log"]),
     "large first write": (lambda store, one: create(store, key(3, one.oid & 1), LARGE, durable=True), ["pack", "log"]),
 }
 
@@ -232,7 +232,7 @@ def test_an_interrupted_write_after_a_logged_one(store, disk):
 
 
 def test_an_acknowledged_write_is_not_undone_by_a_second_crash(store, disk):
-    """Its completion was never logged, and the next large write is torn. The small write before must not return."""
+    """The next large write is torn. The small write before must not return."""
     store.write(ONE, SMALL, offset_bytes=0, durable=True)
     store.write(ONE, LARGE, offset_bytes=0, durable=True)
     torn = LATER[:SECTOR] + LARGE[SECTOR:BLOCK]
@@ -245,18 +245,10 @@ def test_an_acknowledged_write_is_not_undone_by_a_second_crash(store, disk):
         assert get(third, ONE, BLOCK) == torn and list(third.unknown_keys()) == [ONE]
 
 
-def test_an_idle_log_records_that_a_large_write_is_complete(store, disk):
-    """Damage to that write then cannot pass for a torn block. While other records follow, they say it."""
-    log = store._disks.open[0].log
-    for _ in range(3):
-        store.write(ONE, LARGE, offset_bytes=0, durable=True)
-        before = log.position
-        store.reclaim()
-        assert log.position == before and store.reclaim_wanted
+def test_damage_to_an_acknowledged_large_write(store, disk):
+    """It cannot pass for a torn block, which would lose its checksum and be served."""
+    store.write(ONE, LARGE, offset_bytes=0, durable=True)
 
-    store.reclaim()
-
-    assert not store.reclaim_wanted
     with closing(thin_store(power_loss(disk, "image", b"rot"))) as again:
         assert again.bad_blocks(ONE) == {0: sum_of(LARGE[:BLOCK])}
 

@@ -145,6 +145,42 @@ def test_a_damaged_log_makes_all_shards_outdated(node, damage):
     assert not node.stores.is_outdated
 
 
+@pytest.mark.parametrize("copied_at", ["run", "stop"])
+@pytest.mark.parametrize("pattern", ["log*", "*"])
+def test_older_copies_that_agree_with_each_other(node, pattern, copied_at):
+    """The log and its end file, or all files of the packs, are from before the last acknowledged write."""
+    node.start()
+    if copied_at == "stop":
+        node.stop()
+    older = {path: path.read_bytes() for path in node.log.parent.glob(pattern) if path.name != "reserve"}
+    if copied_at == "stop":
+        node.start()
+    node.store.write(BUSY, b"D" * BLOCK, offset_bytes=BLOCK, durable=True)
+    node.kill()
+    for path in set(node.log.parent.glob(pattern)) - older.keys():
+        path.unlink()
+    for path, content in older.items():
+        path.write_bytes(content)
+
+    node.start()
+
+    assert node.stores.is_outdated
+
+
+def test_an_older_log_is_not_replayed_after_a_clean_stop(node):
+    """The packs have all writes, so that is no damage either."""
+    older = {path: path.read_bytes() for path in node.log.parent.glob("log*")}
+    node.start()
+    node.store.write(BUSY, BEFORE, offset_bytes=0, durable=True)
+    node.stop()
+    for path, content in older.items():
+        path.write_bytes(content)
+
+    node.start()
+
+    assert get(node.store, BUSY) == BEFORE and not node.stores.is_outdated
+
+
 @pytest.mark.parametrize("damage", ["missing", "header", "directory", "end missing", "end damaged"])
 def test_a_log_is_not_needed_after_a_clean_stop(node, damage):
     """The node makes a new one."""

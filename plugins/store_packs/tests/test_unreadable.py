@@ -201,6 +201,7 @@ class Outage:
         self.disk = killed(disk, disk.with_name("image"))
         self.log = self.disk / "packs/log"
         (self.disk / "packs/log.end").write_bytes(end)
+        os.setxattr(self.disk, log_format.END_ATTRIBUTE, end)
         self.records = self.read().records
 
     def read(self):

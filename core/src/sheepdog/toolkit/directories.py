@@ -1,13 +1,21 @@
-"""Changes to the names in a directory: making them durable, and exchanging two of them atomically."""
+"""The names in a directory: looking them up, making them durable, and exchanging two of them atomically.
+
+``os.path.exists``, ``glob`` and their relatives answer "no" after any error, so a failing disk looks like an empty one.
+The functions here raise the error instead.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import fnmatch
 import os
 import shutil
+import stat
+from collections.abc import Iterator
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
+_MISSING = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _UNUSABLE = frozenset({errno.EISDIR, errno.EIO, errno.ELOOP, errno.ENXIO, errno.EBADMSG})
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # linux/fcntl.h, linux/fs.h
 
@@ -33,18 +41,74 @@ def sync_directory(path: str | os.PathLike[str], *, if_supported: bool = False) 
         os.close(fd)
 
 
+def _mode(path: str | os.PathLike[str], *, follow_symlinks: bool = True) -> int | None:
+    try:
+        return (os.stat(path) if follow_symlinks else os.lstat(path)).st_mode
+    except OSError as error:
+        if error.errno not in _MISSING:
+            raise
+        return None
+
+
 def path_exists(path: str | os.PathLike[str], *, follow_symlinks: bool = True) -> bool:
     """Whether the file or directory exists. Since Python 3.14, ``Path.exists`` also says no if the disk fails.
 
     :raises OSError: the system cannot tell.
     """
+    return _mode(path, follow_symlinks=follow_symlinks) is not None
+
+
+def may_exist(path: str | os.PathLike[str]) -> bool:
+    """False only if the system confirms that nothing has this name, not even a broken link (since API 1.6)."""
     try:
-        os.stat(path) if follow_symlinks else os.lstat(path)
+        return path_exists(path, follow_symlinks=False)
+    except OSError:
+        return True
+
+
+def is_directory(path: str | os.PathLike[str]) -> bool:
+    """Whether the path leads to a directory (since API 1.6).
+
+    :raises OSError: the system cannot tell.
+    """
+    return stat.S_ISDIR(_mode(path) or 0)
+
+
+def is_file(path: str | os.PathLike[str]) -> bool:
+    """Whether the path leads to a regular file (since API 1.6).
+
+    :raises OSError: the system cannot tell.
+    """
+    return stat.S_ISREG(_mode(path) or 0)
+
+
+def names_in(directory: str, pattern: str = "*") -> list[str]:
+    """The names in the directory that match the shell pattern, in order. A missing directory has none.
+
+    :raises OSError: it cannot be listed.
+    """
+    try:
+        return sorted(fnmatch.filter(os.listdir(directory), pattern))
     except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+        if error.errno not in _MISSING:
             raise
-        return False
-    return True
+        return []
+
+
+def files_below(disk: str) -> Iterator[str]:
+    """The paths of the files at any depth, except those in ``lost+found``. A missing directory has none.
+
+    :raises OSError: a directory cannot be listed.
+    """
+
+    def unlisted(error: OSError) -> None:
+        if error.errno not in _MISSING:
+            raise error
+
+    for directory, directories, names in os.walk(disk, onerror=unlisted):
+        if directory == disk and "lost+found" in directories:
+            directories.remove("lost+found")
+        yield from (os.path.join(directory, name) for name in names)
 
 
 def remove_path(path: str | os.PathLike[str]) -> None:

@@ -28,7 +28,13 @@ from xxhash import xxh3_64_intdigest
 from sheepdog.errors import SheepdogError
 from sheepdog.file_reads import is_unreadable
 from sheepdog.model.clusterinfo import DiskConfig
-from sheepdog.toolkit.directories import path_exists, remove_path, replace_file, sync_directory
+from sheepdog.toolkit.directories import (
+    is_directory,
+    path_exists,
+    remove_path,
+    replace_file,
+    sync_directory,
+)
 from sheepdog.toolkit.file_access import is_inaccessible
 
 logger = logging.getLogger(__name__)
@@ -58,8 +64,22 @@ def _copy_path(base: str, name: str) -> str:
     return os.path.join(base, COPIES, name.replace("/", "-"))
 
 
-def _has_copies(base: str) -> bool:
-    return os.path.isdir(os.path.join(base, COPIES))
+def keeps_copies(base: str) -> bool:
+    """Whether the base directory has ``copies``, as that of a thin node does. An unreadable one counts."""
+    try:
+        return is_directory(os.path.join(base, COPIES))
+    except OSError:
+        return True
+
+
+def is_base(path: str) -> bool:
+    """Whether the directory is the base of some sheep, which means that it has a config and epochs.
+
+    Files that are listed count even if they cannot be read. A directory that cannot be listed cannot be erased either.
+    """
+    with suppress(OSError):
+        return {"config", "epoch"} <= set(os.listdir(path))
+    return False
 
 
 def _seal(serial: int, data: bytes) -> bytes:
@@ -94,6 +114,15 @@ def _read_file(path: str) -> tuple[bytes, bytes]:
         with suppress(OSError):
             seal = os.getxattr(file.fileno(), ATTRIBUTE)
         return seal, file.read()
+
+
+def _last_serial(base: str, name: str) -> int:
+    """The highest serial number so far. A copy that is unreadable now must not look newer when it returns."""
+    serial = _read_copy(base, name)[0]
+    if not serial:
+        with suppress(OSError):
+            return _serial(*_read_file(os.path.join(base, name)))
+    return serial
 
 
 def _is_newer(path: str, serial: int) -> bool:
@@ -131,7 +160,7 @@ def _choose(base: str, name: str) -> tuple[bytes | None, str]:
             advice = "try again if the disk recovers, or delete it to start without it"
             raise OSError(error.errno, f"it is damaged or unreadable, and has no current copy; {advice}") from error
         raise
-    if not serial and seal and not _serial(seal, data) and _would_mislead(name, data) and _has_copies(base):
+    if not serial and seal and not _serial(seal, data) and _would_mislead(name, data) and keeps_copies(base):
         raise OSError(errno.EBADMSG, "it is damaged, and has no intact copy; delete it to start without it")
     if not serial or data == copy:
         return data, ""
@@ -175,8 +204,8 @@ def write_state_file(
     """
     path, seal = os.path.join(base, name), b""
     temporary = f"{path}.{next(_numbers)}{TEMPORARY}"  # two threads may write the same file
-    if (name in PARSERS or name.startswith("epoch/")) and _has_copies(base):
-        seal = _seal(_read_copy(base, name)[0] + 1, data)
+    if (name in PARSERS or name.startswith("epoch/")) and keeps_copies(base):
+        seal = _seal(_last_serial(base, name) + 1, data)
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
             file.write(data)
@@ -242,8 +271,8 @@ def refresh_copy(base: str, name: str) -> None:
     path, (serial, copy) = os.path.join(base, name), _read_copy(base, name)
     with suppress(OSError):
         former, data = _read_file(path)
-        if _has_copies(base) and not (serial and (former, data) == (_seal(serial, copy), copy)):
-            seal = _seal(serial + 1, data)
+        if keeps_copies(base) and not (serial and (former, data) == (_seal(serial, copy), copy)):
+            seal = _seal((serial or _serial(former, data)) + 1, data)
             with suppress(OSError):
                 os.setxattr(path, ATTRIBUTE, seal)
             write_copy(base, name, seal + data)

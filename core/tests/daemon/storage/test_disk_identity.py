@@ -21,6 +21,7 @@ from sheepdog.daemon.storage.identity_files import forget_host_files
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.clusterinfo import DiskConfig
+from sheepdog.model.findings import Finding
 
 CTIME = 7 << 32
 
@@ -73,7 +74,7 @@ def test_same_disks(host):
     """Disks that had no labels are adopted, and are recognised from then on."""
     found = survey(host.config)
 
-    assert (found.paths, found.disks_moved, found.failed) == (host.config.disks, False, {})
+    assert (found.paths, found.findings, found.failed) == (host.config.disks, Finding.NOTHING, {})
     assert found.host.generation == 2
 
 
@@ -85,9 +86,9 @@ def test_disks_change_places(host):
 
     found = survey(host.config)
 
-    assert (host.used(), found.disks_moved, found.disk_lost) == ({"one", "two"}, True, False)
+    assert (host.used(), found.findings) == ({"one", "two"}, Finding.MOVED)
     host.serve()
-    assert not survey(host.config).disks_moved
+    assert not survey(host.config).findings
 
 
 @pytest.mark.parametrize("remove", [empty, shutil.rmtree])
@@ -98,7 +99,7 @@ def test_missing_disk(host, remove):
     assert not list(host.two.glob("*"))
     host.two.mkdir(exist_ok=True)
     (host.two / "sheepdog-accept").touch()
-    assert survey(host.config).disk_lost
+    assert Finding.LOST in survey(host.config).findings
 
     host.serve()
 
@@ -111,7 +112,7 @@ def test_classic_replacement(tmp_path, monkeypatch):
     host = Host(tmp_path)
     host.config = replace(host.config, file=None)
     empty(host.two)
-    assert survey(host.config).disk_lost
+    assert Finding.LOST in survey(host.config).findings
 
     monkeypatch.setattr(disk_survey, "mount_point", lambda path: "/")
 
@@ -129,7 +130,7 @@ def test_old_copy_of_one_disk(host):
     assert not (host.base / "sheepdog-drop-disks").exists()
     assert host.used() == {"one"} and "old copy" in survey(host.config).failed[str(host.two)]
     (host.two / "sheepdog-accept").touch()
-    assert host.used() == {"one", "two"} and survey(host.config).disk_outdated
+    assert host.used() == {"one", "two"} and Finding.OUTDATED in survey(host.config).findings
 
 
 def test_old_copy_of_the_base_directory(host):
@@ -191,7 +192,7 @@ def test_a_damaged_label_costs_no_object(host, damage):
 
     host.refused(f"To use its objects where no other host has them: touch {host.one}/sheepdog-accept")
     (host.one / "sheepdog-accept").touch()
-    assert survey(host.config).disk_outdated
+    assert Finding.OUTDATED in survey(host.config).findings
     host.serve()
     assert host.used() == {"one"} and read_label(str(host.one)) is not None
 
@@ -242,7 +243,7 @@ def test_disk_that_was_left_out(host):
     """A disk that comes back after the sheep has run without it is outdated, and is not used."""
     both = host.config
     host.config = replace(both, disks=both.disks[:1])
-    assert survey(host.config).disk_lost
+    assert Finding.LOST in survey(host.config).findings
     host.serve()
 
     host.config = both
@@ -317,7 +318,7 @@ def test_own_files_are_no_new_disk(host):
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before", "meanwhile"])
-@pytest.mark.parametrize("action", ["open", "mark_stale"])
+@pytest.mark.parametrize("action", ["open", "open_alone"])
 def test_disk_goes_after_its_survey(host, monkeypatch, action, is_late):
     """The empty mount point would pass for a disk without shards, and get the writes of the logs."""
     pytest.importorskip("sheepdog_store_packs")
@@ -329,5 +330,5 @@ def test_disk_goes_after_its_survey(host, monkeypatch, action, is_late):
         empty(host.one)
 
     with pytest.raises(StoreError, match="has gone while the node opened it"):
-        bay.open(found, print) if action == "open" else bay.mark_stale(path, found.disks[path])
+        bay.open(found, print) if action == "open" else bay.open_alone(path, found.disks[path])
     assert is_late or not os.listdir(path)

@@ -17,6 +17,7 @@ from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import survey
+from sheepdog.daemon.storage.identity_files import pack_identity
 from sheepdog.daemon.storage.journal_files import JournalFile
 from sheepdog.daemon.storage.manifest import check_history
 from sheepdog.daemon.storage.storedir import StoreDirectory
@@ -158,6 +159,25 @@ def test_damaged_log_of_the_only_storage_node(host, name):
     host.stop()
 
 
+@pytest.mark.parametrize("log", ["strip_log", "journal_file"])
+def test_older_copies_of_all_files_of_the_log(host, log):
+    """They agree with each other, but lack an acknowledged entry."""
+    host.members(3)
+    if log == "journal_file":
+        host.config = replace(host.config, journal=JournalConfig(64 << 20))
+    host.write()
+    older = {path: path.read_bytes() for path in host.base.glob(f"{log}*")}
+    if log == "journal_file":
+        host.stores.first.write(KEY, DATA, offset_bytes=0, durable=True)
+    else:
+        host.stores.first.small_writes.meet_primary(2, 0)
+    host.crash()
+    for path, content in older.items():
+        path.write_bytes(content)
+
+    assert host.has_lost()
+
+
 @pytest.mark.parametrize("log", LOGS)
 def test_after_a_clean_stop(host, log):
     """The log had no entries, so the loss of its record means nothing."""
@@ -219,8 +239,10 @@ def test_state_of_recovery(host, how):
 
 
 @pytest.mark.parametrize("ending", [CRASHED, SHUT_DOWN])
-@pytest.mark.parametrize("how", ["deleted", "emptied"])
-@pytest.mark.parametrize("name", ["recovery.active", "recovery.removed"])
+@pytest.mark.parametrize(
+    ("name", "how"),
+    [*(("recovery.active", how) for how in HOWS), ("recovery.removed", "deleted"), ("recovery.removed", "emptied")],
+)
 def test_notes_of_changes_under_way(host, name, how, ending):
     """After a crash, only they say which objects may differ from those of the other hosts."""
     host.write()
@@ -229,6 +251,17 @@ def test_notes_of_changes_under_way(host, name, how, ending):
     host.lose(name, how=HOWS[how])
 
     assert host.has_data() and host.forgot == (ending == CRASHED)
+
+
+def test_marks_of_a_release_without_tags(host):
+    """Zeros are its empty list."""
+    host.write()
+    record = replace(host.identity.record, ending=CRASHED, files="recovery.active")
+    host.storedir.write_identity(pack_identity(record, host.identity.disks()))
+    host.stop()
+    host.lose("recovery.active", how=zero)
+
+    assert host.has_data() and not host.forgot
 
 
 @pytest.mark.parametrize("code", ["EACCES", "EMFILE", "EDQUOT", "ENOMEM", "EROFS"])
@@ -277,6 +310,7 @@ def crashed_with_old_ends(host, log):
         host.stores.first.small_writes.meet_primary(2, 0)
     host.crash()
     (host.base / f"{log}.end").write_bytes(end)
+    os.setxattr(host.base, f"user.sheepdog.{log}.end", end)
     with (path := host.base / f"{log}0").open("rb") as file:
         return path, list(scan(file.read(1 << 20)))[-1].at
 

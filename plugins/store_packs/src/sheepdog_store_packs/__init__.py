@@ -21,15 +21,26 @@ docs/internals/thin-store.md has the design, and docs/reference/on-disk.md the f
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from itertools import chain
 
-from sheepdog.api import ConfigError, FileStore, Layout, ObjectStore, StoppedDisk, StoreOptions, hookimpl
+from sheepdog.api import (
+    ConfigError,
+    FileStore,
+    Layout,
+    ObjectStore,
+    StoppedDisk,
+    StoreError,
+    StoreOptions,
+    hookimpl,
+    is_directory,
+)
 from sheepdog_store_packs.constants import PACKS
 from sheepdog_store_packs.databases import check_version
 from sheepdog_store_packs.restoring import forget_packs, has_packs
 from sheepdog_store_packs.store import PackedStore
 
-SHEEPDOG_API = (1, 5)
+SHEEPDOG_API = (1, 6)
 
 
 class _Flat(Layout):
@@ -54,8 +65,9 @@ def sheepdog_object_store(options: StoreOptions) -> ObjectStore:
     if not isinstance(files, FileStore):
         raise ConfigError(f"{', '.join(options.disks)}: a disk has packs; start the sheep with --store packs")
     for disk in files.paths.disks if options.converting or options.replacing else ():
-        if not has_packs(disk):
-            forget_packs(disk.path)  # the disk may have been part of another cluster
+        with suppress(StoreError):  # the store reports that disk below
+            if not has_packs(disk):
+                forget_packs(disk.path)  # the disk may have been part of another cluster
     # During a conversion, a call that is still running in the former store may create a file.
     if options.converting or any(chain(files.keys(), files.stale_keys())):
         from sheepdog_store_packs.converting import ConvertingStore
@@ -72,7 +84,7 @@ def sheepdog_stopped_disk(path: str) -> StoppedDisk | None:
     from sheepdog_store_packs.offline import PackedDisk
 
     directory = os.path.join(path, PACKS)
-    if not os.path.isdir(directory):
+    if not is_directory(directory):
         return None
     check_version()
     return PackedDisk(directory)

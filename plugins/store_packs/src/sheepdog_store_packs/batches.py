@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator, Sequence, Set
 from contextlib import suppress
-from functools import partial
 from itertools import groupby
 
 from sheepdog.api import INDEX_MASK, NewShard, ObjectNotFound, ShardKey, StoreError, is_data, vid_of
@@ -79,8 +78,7 @@ def _read(key: ShardKey, disk: PackDisk, layout: Layout) -> NewShard | None:
         (at, memoryview(bytearray(length))) for at, length in byte_ranges(marked_runs(layout.layers), layout.size)
     ]
     for offset, data in pieces:
-        load = partial(reading.load, disk, layout, data, offset >> 12, reading.FILL)
-        sums = load(wait=False) or load()
+        sums = reading.load(disk, layout, data, offset >> 12, reading.FILL)
         if sums is None or not are_known(sums) or mismatches(data, sums):
             return None
     return NewShard(key, layout.size, pieces)

@@ -40,13 +40,23 @@ class Blocks:
     # ---- reads
 
     def checksums(self, slot: int, first: int, end: int, changes: Changes, *, wait: bool) -> array[int] | None:
-        """The checksums of these blocks. Without ``wait``, ``None`` if the page cache lacks them.
+        """The checksums of these blocks. Without ``wait``, ``None`` unless all are in memory.
 
         :param changes: what ``unapplied`` has had for the slot before this call.
         """
+        recent = self.recent(slot, first, end, changes)
+        if len(recent) == end - first:
+            return array("I", map(recent.__getitem__, range(first, end)))
+        if not wait:
+            return None
+        sums = self._side.read(slot + (first << 12), end - first)
+        for block, value in recent.items():
+            sums[block - first] = value
+        return sums
+
+    def recent(self, slot: int, first: int, end: int, changes: Changes) -> dict[int, int]:
+        """By block, those of the checksums that the side file may lack."""
         new, old = self._sums.get(slot), self._saving.get(slot)
-        if new is None and old is None and not changes:
-            return self._side.read(slot + (first << 12), end - first, wait=wait)
         recent: dict[int, int] = {}
         for table in (old, new):
             if table is not None:
@@ -54,17 +64,7 @@ class Blocks:
         for change in changes:
             begin = max(first, change.first)
             recent.update(zip(range(begin, end), change.sums[begin - change.first :], strict=False))
-        if len(recent) == end - first:
-            return array("I", map(recent.__getitem__, range(first, end)))
-        sums = self._side.read(slot + (first << 12), end - first, wait=wait)
-        if sums is not None:
-            for block, value in recent.items():
-                sums[block - first] = value
-        return sums
-
-    def has_unsaved(self, slot: int) -> bool:
-        """Whether the side file may lack checksums of applied changes of the slot."""
-        return slot in self._sums or slot in self._saving
+        return recent
 
     # ---- changes
 

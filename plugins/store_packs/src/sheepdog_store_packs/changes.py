@@ -29,6 +29,8 @@ class Kind(IntEnum):
     """Only the checksums change."""
     PUNCH = 6
     """The blocks are freed."""
+    HOLES = 7
+    """The blocks of a live shard are discarded. It names no slot, and serves only ``replay.last_writes``."""
 
 
 @dataclass(slots=True, eq=False)

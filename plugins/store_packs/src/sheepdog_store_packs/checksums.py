@@ -26,7 +26,6 @@ from sheepdog.api import (
     file_io,
     native_io,
     new_ticket,
-    read_cached,
     remove_path,
     sum_of,
     sums_of,
@@ -109,7 +108,6 @@ class SideFiles:
         self._dirty: dict[int, Ticket] = {}
         self._sizes: dict[int, int] = {}  # that the files are known to have had
         self._named = False  # a name has changed since the last flush
-        self._nowait = True
         self._names = threading.RLock()  # held briefly, while a file is opened, created or removed
         self._writing = threading.Lock()
         self.losses = 0
@@ -139,25 +137,15 @@ class SideFiles:
 
     # ---- reads
 
-    def read(self, address: int, count: int, *, wait: bool) -> array[int] | None:
-        """The checksums of ``count`` blocks. Without ``wait``, ``None`` unless the file is open and cached."""
+    def read(self, address: int, count: int) -> array[int]:
+        """The checksums of ``count`` blocks."""
         file = self._open.get(address >> 32)
-        if file is None and not wait:
-            return None
         if file is None and (file := self._file(address >> 32)) is None:
             return array("I", bytes(4 * count))
         raw = memoryview(bytearray(4 * count))
         try:
-            if wait:
-                file_io.read_all(file.fd, raw, position_of(address))
-            elif not self._nowait or read_cached(file.fd, raw, position_of(address)) < len(raw):
-                return None
-        except BlockingIOError:
-            return None
+            file_io.read_all(file.fd, raw, position_of(address))
         except OSError as error:
-            if not wait:  # a read that may wait reports any real error
-                self._nowait = error.errno not in file_io.NO_NOWAIT
-                return None
             self._give_up(address >> 32, error)
             return array("I", bytes(4 * count))
         sums = array("I")

@@ -1,7 +1,8 @@
 """Makes the changes of one disk durable: first in the write log, and later in the packs, side files and index.
 
 * ``sync`` appends all changes so far as one record, with one flush. Callers that arrive during an append share the next
-  one. It then writes the held data to the packs, and flushes the packs of the caller's large writes.
+  one. It then writes the held data to the packs. For the caller's large writes in place, it flushes the packs, and
+  appends a record that says so.
 * ``commit`` also writes the logged layouts to the index, after it has flushed the packs that they name.
 * A *checkpoint* also saves the checksums and flushes all files, and then frees the records.
 
@@ -78,9 +79,6 @@ class LoggedDisk(ABC):
         self.intents: dict[int, tuple[BlockChange, ...]] = {}
         """By oid, the large writes in place that are not flushed yet."""
         self._unapplied: list[BlockChange] = []  # logged
-        self.lacks_flushed = False
-        """A large write in place is complete, and the log does not say so yet."""
-        self._idle_at = -1  # the number of the last record, when ``log_flushed`` was last called
         self._applied = Position(0, 0)  # the packs have the data of all records up to here
         self._stalled = False  # the last attempt to log or apply changes has failed
         self._lengths: dict[int, int] = {}  # of the packs, as the index has them or is about to
@@ -179,8 +177,8 @@ class LoggedDisk(ABC):
         with self.lock:
             return self.pending.has_unlogged(oids) or not self.intents.keys().isdisjoint(oids)
 
-    def sync(self, oids: Collection[int] | None = None) -> None:
-        """Makes the changes of these objects durable, or all changes."""
+    def sync(self, oids: Collection[int] | None = None) -> bool:
+        """Makes the changes of these objects durable, or all changes. Returns whether a further record follows them."""
         self.alarm.check()
         with self.lock:
             wanted = oids is None or self.pending.has_unlogged(oids)
@@ -197,6 +195,7 @@ class LoggedDisk(ABC):
         if large:
             self._flush_intents(large)
         self.disk.refuse_if_lost()
+        return bool(large)
 
     def confirm_log(self) -> None:
         """Flushes the end file, so that damage to the records so far cannot pass for an interrupted append."""
@@ -212,7 +211,7 @@ class LoggedDisk(ABC):
         """Follows the ``sync`` of a change that core cannot repeat, if it is one of an erasure-coded shard.
 
         No replica could stand in for that shard, and a resync would compute the parity from it. So a further record
-        or the end file vouches for the change. That record also has the ``FLUSHED`` of a write in place.
+        or the end file vouches for the change.
         """
         if self.durable and index != REPLICA:
             with self._appending:
@@ -221,18 +220,6 @@ class LoggedDisk(ABC):
                 self._apply()
                 if self.log.position.number == number:
                     self.confirm_log()
-
-    def log_flushed(self) -> None:
-        """Appends the waiting ``FLUSHED`` entries, unless the log has grown since the last call.
-
-        Without them, a replay takes later damage to an acknowledged write for a torn block, and drops its checksum.
-        """
-        number = self.log.position.number
-        if number == self._idle_at:
-            with self._appending:
-                self._append()
-                self._apply()
-        self._idle_at = number
 
     def complete_writes(self, oid: int) -> None:
         """Flushes the object's large writes in flight, before a change that a crash must not keep without them."""
@@ -249,7 +236,6 @@ class LoggedDisk(ABC):
             known, unflushed = self.files.packs, pending.unflushed
             packs = {pack: known[pack].length for pack in pending.new.packs if pack in known}
             batch, pending.unflushed = pending.capture(packs, self.files.end), set()
-            self.lacks_flushed = False
             if (kept := self.kept) is not None:
                 kept.appending(self.log.position.number + 1)
         if not (batch.blocks or batch.has_rows):
@@ -334,7 +320,12 @@ class LoggedDisk(ABC):
                 if rest := tuple(one for one in self.intents.pop(change.oid, ()) if one is not change):
                     self.intents[change.oid] = rest
             self.add_changes(BlockChange(Kind.FLUSHED, 0, one.slot, one.first, 0, number=one.number) for one in intents)
-            self.lacks_flushed = True
+            self.pending.oids.update(one.oid for one in intents)
+        # Without that record, a replay would take later damage to an acknowledged write for a torn block.
+        with self._appending:
+            if self.pending.has_unlogged((intents[0].oid,)):
+                self._append()
+            self._apply()
 
     # ---- the index
 

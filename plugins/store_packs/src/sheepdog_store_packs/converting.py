@@ -16,6 +16,7 @@ from itertools import chain, filterfalse
 from sheepdog.api import (
     Allocation,
     Buffer,
+    ChecksummedStore,
     FileStore,
     Incoming,
     ObjectNotFound,
@@ -95,6 +96,10 @@ class ConvertingStore(PackedStore):
 
     def read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int:
         return self._either(super().read_into, self._files.read_into, key, buffer, offset_bytes=offset_bytes)
+
+    def read_verified(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> Verified:
+        file = partial(ChecksummedStore.read_verified, self)
+        return self._either(super().read_verified, file, key, buffer, offset_bytes=offset_bytes)
 
     def read_stale_into(self, key: ShardKey, epoch: int, buffer: memoryview, *, offset_bytes: int) -> int:
         packed, file = super().read_stale_into, self._files.read_stale_into

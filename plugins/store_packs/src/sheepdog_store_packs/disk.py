@@ -32,6 +32,7 @@ CACHE_BYTES = 8 << 20
 """For the layouts of one disk that are ready for use. That covers about 20 GiB of objects."""
 LOCKS = 256
 TABLE_PAGES = 16  # of the index, in one step
+SERVED = ("fuse", "nfs", "cifs", "smb", "ceph", "9p", "virtiofs")  # the beginnings of types of file systems
 
 
 class PackDisk(OpenedDisk):
@@ -314,8 +315,11 @@ class PackDisk(OpenedDisk):
         return layer
 
     def may_hold_new_blocks(self) -> bool:
-        """Whether there is so much room that new blocks need not take their space before they are acknowledged."""
-        return self.files.has_room(self.log.capacity)
+        """Whether there is so much room that new blocks need not take their space before they are acknowledged.
+
+        The event loop asks, so the answer is no if the file system would have to ask a server.
+        """
+        return not self.filesystem.startswith(SERVED) and self.files.has_room(self.log.capacity)
 
     def check_room(self, name: Name, length: int) -> None:
         """:raises StoreFull: the disk is too full for ``length`` new bytes of a guest's data."""

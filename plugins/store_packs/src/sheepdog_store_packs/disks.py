@@ -116,17 +116,11 @@ class PackDisks:
     @property
     def has_work(self) -> bool:
         """Whether ``work`` has anything to do. Never waits."""
-        due = (
-            disk.lacks_flushed or disk.table.filled_to is not None or importer.is_due
-            for disk, importer in self._usable_importers()
-        )
+        due = (disk.table.filled_to is not None or importer.is_due for disk, importer in self._usable_importers())
         return any(due) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
 
     def work(self) -> None:
-        """Does a step of each disk's work: logging flushes, freeing space, filling its table, importing checksums."""
-        for disk, _ in self._usable_importers():
-            if disk.lacks_flushed:
-                disk.log_flushed()
+        """Does a step of each disk's work: freeing space, filling its table, importing checksums."""
         for reclaimer in list(self._reclaimers.values()):
             if reclaimer.wanted:
                 reclaimer.step()

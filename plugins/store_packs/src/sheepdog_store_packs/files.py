@@ -29,10 +29,11 @@ from sheepdog.api import (
     StoreFull,
     Ticket,
     file_io,
+    is_file,
     is_inaccessible,
     native_io,
     new_ticket,
-    read_cached,
+    path_exists,
     remove_path,
 )
 from sheepdog_store_packs.alarm import Alarm
@@ -73,7 +74,6 @@ class PackFiles:
         self._directory = directory
         self._alarm = alarm
         self._direct = direct
-        self._nowait = not direct
         self._open: dict[int, Ticket] = {}
         self._open_max = open_files_max()
         self._dirty: dict[int, Ticket] = {}
@@ -234,7 +234,7 @@ class PackFiles:
         if stamp is not None:
             return stamp.version == 0 or stamp.version == state.commits + 1
         with suppress(OSError):
-            return os.path.isfile(self.path(pack)) and not file_io.extents(self.path(pack))
+            return is_file(self.path(pack)) and not file_io.extents(self.path(pack))
         return False
 
     # ---- stamps
@@ -315,14 +315,10 @@ class PackFiles:
             raise self._lose(pack, "is too short", status.st_size & ~INSIDE)
         return file
 
-    def file_if_open(self, pack: int) -> Ticket | None:
-        """As ``file``, for the event loop. Opening a file may read its directory or its inode from the disk."""
-        return self._open.get(pack)
-
     def file_to_read(self, pack: int) -> Ticket | None:
-        """As ``file_if_open``, if reads may use the page cache, and the pack's name still leads to the file."""
+        """As ``file``, for the event loop: only if it is open, and if reads may use the page cache."""
         file = self._open.get(pack)
-        return file if file and self._nowait and native_io.is_named(file) else None
+        return file if file and not self._direct else None
 
     def close_idle(self) -> None:
         self._open.clear()
@@ -381,10 +377,10 @@ class PackFiles:
 
     def _create(self, pack: int) -> int:
         """Creates the first pack from this number on that has no file yet, and returns its number."""
-        while os.path.lexists(self.path(pack)):
-            pack += 1
         with self._errors("creating a pack"):
             self._disk.check()
+            while path_exists(self.path(pack), follow_symlinks=False):
+                pack += 1
             fd = os.open(self.path(pack), os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
             try:
                 file_io.write_all(fd, memoryview(Stamp(0, self.commits).pack(pack)), 0)
@@ -510,6 +506,9 @@ class PackFiles:
     def read(self, address: int, buffer: memoryview) -> None:
         """:raises Unreadable: the buffer may have any content."""
         pack, offset = address >> 32, address & OFFSET_MASK
+        file = self.file_to_read(pack) if len(buffer) < STREAMED_BYTES_MIN else None
+        if file and native_io.read_parts(((file, offset, 0, len(buffer)),), buffer):
+            return
         try:
             file = self._checked(pack, offset + len(buffer))
             direct = self._direct and file_io.direct_possible(offset, len(buffer))
@@ -537,41 +536,16 @@ class PackFiles:
             buffer[at : at + BLOCK_BYTES] = FILLER[: len(buffer) - at]
         return [at >> 12 for at in bad]
 
-    def read_cached(self, address: int, buffer: memoryview) -> bool:
-        """Whether the page cache has filled the buffer. If not, the kernel may have begun to read ahead."""
-        pack, offset = address >> 32, address & OFFSET_MASK
-        if not self._nowait or (file := self._open.get(pack)) is None:
-            return False
-        if file and (cached := native_io.read_cached(file, buffer, offset)) is not False:
-            return bool(cached)
-        try:
-            return read_cached(self._checked(pack).fd, buffer, offset) == len(buffer)
-        except OSError as error:  # a read that may wait reports it
-            if error.errno in file_io.NO_NOWAIT:
-                self._nowait = False
-            return False
-
-    def read_parts(self, parts: Sequence[tuple[int, int, int]], buffer: memoryview, *, wait: bool) -> bool:
-        """Fills ranges of the buffer, in order. Returns false only without ``wait``, if the page cache lacks something.
+    def read_parts(self, parts: Sequence[tuple[int, int, int]], buffer: memoryview) -> None:
+        """Fills ranges of the buffer, in order.
 
         :param parts: an address, and the begin and end of its range.
         :raises Unreadable: as ``read``.
         """
-        opened = self.file if wait else self._open.__getitem__
-        try:
-            native_parts = tuple([(opened(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts])
-        except KeyError:
-            return False
-        if self._nowait and all(part[0] for part in native_parts):
-            if native_io.read_parts(native_parts, buffer, wait):
-                return True
-            if not wait:
-                return False
-        elif not wait:
-            return all(self.read_cached(at, buffer[begin:end]) for at, begin, end in parts)
-        for at, begin, end in parts:
-            self.read(at, buffer[begin:end])
-        return True
+        native_parts = tuple([(self.file(at >> 32), at & OFFSET_MASK, begin, end) for at, begin, end in parts])
+        if self._direct or not all(part[0] for part in native_parts) or not native_io.read_parts(native_parts, buffer):
+            for at, begin, end in parts:
+                self.read(at, buffer[begin:end])
 
     # ---- flushes
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from struct import Struct
 
-from sheepdog.api import ShardKey, file_io, remove_path
+from sheepdog.api import ShardKey, file_io, may_exist, remove_path
 from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import open_database
 from sheepdog_store_packs.index import LOG, SHARED_MEMORY
@@ -70,7 +70,7 @@ def remove_database(directory: str) -> None:
 def remove_unless_current(directory: str) -> None:
     """Prepares the import. :raises OSError: the database is outdated, and cannot be removed."""
     path = os.path.join(directory, FILE)
-    if os.path.lexists(path):
+    if may_exist(path):
         remove_path(path + SHARED_MEMORY)
         with suppress(*ERRORS), closing(open_database(path, "mode=rw")) as connection:
             if is_current(connection, directory):
@@ -85,7 +85,7 @@ def outdate_database(directory: str) -> None:
 
     :raises OSError: that has failed.
     """
-    if os.path.lexists(os.path.join(directory, FILE)):
+    if may_exist(os.path.join(directory, FILE)):
         fd = os.open(os.path.join(directory, END_FILE), os.O_WRONLY | os.O_CREAT, FILE_MODE)
         try:
             os.pwrite(fd, _END.pack(*numbers_record(_flushed_drops(directory) + OUTDATED)), 0)
@@ -104,7 +104,7 @@ class SavedRecords:
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._imported: set[int] = set()
-        if os.path.lexists(path := os.path.join(directory, FILE)):
+        if may_exist(path := os.path.join(directory, FILE)):
             with suppress(*ERRORS):
                 self._connection = open_database(path, "mode=rw")
 

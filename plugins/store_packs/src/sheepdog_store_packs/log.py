@@ -16,6 +16,7 @@ from sheepdog_store_packs.constants import BLOCK_BYTES, FILE_MODE
 from sheepdog_store_packs.log_format import (
     ALIGNMENT,
     CHECK,
+    END_ATTRIBUTE,
     END_FILE,
     FILE,
     HEADER_BYTES,
@@ -57,6 +58,8 @@ class WriteLog:
         self.header = header
         self._file = self._open(self.path, os.O_DSYNC if self._synced else 0)
         self._end_file = self._open(f"{directory}/{END_FILE}", 0)
+        disk = os.path.dirname(directory)  # by its path, it could be the bare mount point later
+        self._disk = new_ticket(disk, os.open(disk, os.O_RDONLY | os.O_DIRECTORY), transfers=False)
         self._capacity = max(0, os.fstat(self._file.fd).st_size - HEADER_BYTES) & -BLOCK_BYTES
         self._tail = self._written = self._confirmed = 0
         self.position = Position(header.first - 1, 0)
@@ -70,6 +73,7 @@ class WriteLog:
         self._write_header(header)
         os.fsync(self._file.fd)  # a killed process may have left its last record in the page cache
         file_io.sync_directory(directory)
+        os.fsync(self._disk.fd)  # the attribute may have had another salt
         if self._synced:
             with suppress(OSError):  # direct I/O saves the kernel's work of caching a page and writing it back
                 file_io.set_direct(self._file.fd, True)
@@ -195,8 +199,15 @@ class WriteLog:
             self._write_end(durable=True)
 
     def _write_end(self, *, durable: bool) -> None:
+        content = pack_end(self.header.salt, self.position.number)
+        try:
+            os.setxattr(self._disk.fd, END_ATTRIBUTE, content)
+        except OSError:
+            if durable:  # one with another salt would pass for damage
+                with suppress(OSError):
+                    os.removexattr(self._disk.fd, END_ATTRIBUTE)
+
         def write() -> None:
-            content = pack_end(self.header.salt, self.position.number)
             try:
                 os.pwrite(self._end_file.fd, content, 0)
             except OSError as error:
@@ -236,4 +247,4 @@ class WriteLog:
 
     def close(self) -> None:
         """No other call may follow."""
-        del self._file, self._end_file
+        del self._file, self._end_file, self._disk

@@ -8,6 +8,8 @@ A log that has lost its last records would look like one that ends earlier. The 
 number of the last durable record. It is not flushed, so after a power loss it may not vouch for the last records. If
 the one behind the last intact record has left a trace, the log is *torn*: that record was interrupted, or it was
 acknowledged and is damaged. If an unreadable block may hide that record, the log counts as damaged.
+
+An older copy of both files would agree with itself. So an attribute of the disk's directory repeats ``log.end``.
 """
 
 from __future__ import annotations
@@ -18,19 +20,20 @@ import struct
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import count
+from itertools import count, takewhile
 from struct import Struct
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from sheepdog.api import Buffer, file_io
+from sheepdog.api import Buffer, file_io, may_exist
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
 from sheepdog_store_packs.constants import BLOCK_BYTES, BUSY, block_count
 from sheepdog_store_packs.layout import Name, Row
 from sheepdog_store_packs.records import Slot
 
 FILE, END_FILE = "log", "log.end"
+END_ATTRIBUTE = "user.sheepdog.log.end"
 HEADER_BYTES = 4096
 ALIGNMENT = 512  # of every record
 
@@ -133,7 +136,7 @@ def _unpack_batch(body: bytes, number: int, end: int) -> Batch:
             change = BlockChange(Kind(kind), oid, slot, first, length, number=number)
             if kind == Kind.FLUSHED:
                 change.oid, change.number = 0, oid
-            elif kind != Kind.PUNCH:
+            elif kind not in (Kind.PUNCH, Kind.HOLES):
                 change.sums = array("I", take(4 * block_count(length)))
             if kind == Kind.DATA:
                 change.data = take(length)
@@ -178,21 +181,26 @@ class LogContent(NamedTuple):
     """Why acknowledged changes may be missing; empty if none are."""
     is_torn: bool = False
     """A further record is not intact. It was probably never acknowledged, but nothing on this disk proves that."""
+    is_outdated: bool = False
+    """The damage is that the log and its end file are older copies. So may be the index, whatever its format."""
+    earlier: tuple[Record, ...] = ()
+    """The obsolete records that directly precede ``records``, as far as the ring still has them."""
 
 
-def read_log(directory: str) -> LogContent:
+def read_log(directory: str, *, with_earlier: bool = False) -> LogContent:
     """Reads the log without changing it. It may be in use.
 
+    :param with_earlier: gives ``LogContent.earlier`` even if there is nothing to replay.
     :raises OSError: the host is short of memory or descriptors.
     """
     path, end_path = f"{directory}/{FILE}", f"{directory}/{END_FILE}"
-    end = _read_end(end_path)  # first, so that it is not ahead of a running node's log
+    end, repeated = _read_end(end_path), _read_attribute(directory)  # first, or a running node could leave them ahead
     try:
         content = file_io.read_content(path)
     except OSError as error:
         if error.errno in BUSY:
             raise
-        state = f"cannot be read: {error.strerror}" if os.path.lexists(path) else "is missing"
+        state = f"cannot be read: {error.strerror}" if may_exist(path) else "is missing"
         return LogContent(damage=f"{path} {state}")
     unreadable = f"{path} has blocks that cannot be read" if content.unreadable else ""
     if (header := Header.unpack(bytes(content.data[:HEADER_BYTES]))) is None:
@@ -200,14 +208,24 @@ def read_log(directory: str) -> LogContent:
     records = tuple(sorted(_records(content.data, header), key=lambda record: record.number))
     needed = int.from_bytes(end[: CHECK.size], "little")
     if end != pack_end(header.salt, needed):
-        state = "damaged or unreadable" if os.path.lexists(end_path) else "missing"
+        state = "damaged or unreadable" if may_exist(end_path) else "missing"
         return LogContent(header, records, f"{end_path} is {state}, so the log may lack writes")
     last = max(needed, records[-1].number if records else header.first - 1)
     if len(records) < last - header.first + 1:
         return LogContent(header, records, unreadable or f"{path} lacks acknowledged writes")
+    reached = int.from_bytes(repeated[: CHECK.size], "little")
+    if repeated and (reached > last or repeated != pack_end(header.salt, reached)):
+        return LogContent(header, records, unreadable or f"{path} is an older copy", is_outdated=True)
     traces = list(_traces(content.data, header.salt, last + 1))
     hidden = any(content.lacks(*place) for place in (*traces, *_next_places(records, len(content.data))))
-    return LogContent(header, records, unreadable if hidden else "", bool(traces))
+    earlier = _earlier(content.data, header) if with_earlier or records else ()
+    return LogContent(header, records, unreadable if hidden else "", bool(traces), earlier=earlier)
+
+
+def _earlier(log: memoryview, header: Header) -> tuple[Record, ...]:
+    places = len(log) // ALIGNMENT
+    found = {record.number: record for record in _records(log, header._replace(first=header.first - places))}
+    return tuple(map(found.__getitem__, reversed([*takewhile(found.__contains__, range(header.first - 1, 0, -1))])))
 
 
 def _read_end(path: str) -> bytes:
@@ -220,6 +238,13 @@ def _read_end(path: str) -> bytes:
         return b""
 
 
+def _read_attribute(directory: str) -> bytes:
+    """Empty if the disk has none."""
+    with suppress(OSError):
+        return os.getxattr(os.path.dirname(directory), END_ATTRIBUTE)
+    return b""
+
+
 def _numbers(log: memoryview) -> Iterator[tuple[int, int]]:
     """Each place where a record can begin, with the number that it would have."""
     words = log[: len(log) & -ALIGNMENT].cast("Q")
@@ -230,7 +255,7 @@ def _records(log: memoryview, header: Header) -> Iterator[Record]:
     """Searches the whole file, so that a damaged record does not hide those after it."""
     wanted, found = range(header.first, header.first + len(log) // ALIGNMENT), set[int]()
     for at, number in _numbers(log):
-        if number not in wanted or number in found:
+        if not number or number not in wanted or number in found:
             continue
         check, _, end, length, marked = RECORD.unpack_from(log, at)
         raw = log[at : at + length]

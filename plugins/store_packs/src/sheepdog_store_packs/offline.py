@@ -15,7 +15,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 
-from sheepdog.api import ShardContent, ShardKey, ShardVersion, StoppedDisk, Trust, file_io
+from sheepdog.api import (
+    ShardContent,
+    ShardKey,
+    ShardVersion,
+    StoppedDisk,
+    Trust,
+    file_io,
+    is_file,
+)
 from sheepdog_store_packs import importing, replay, salvage
 from sheepdog_store_packs.changes import Batch
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, is_foreign, position_of, side_path
@@ -121,10 +129,10 @@ class PackedDisk(StoppedDisk):
     def _sums(self) -> sqlite3.Connection | None:
         """The checksums of release 1.3. It is large, so SQLite gets a copy only if there is a log to apply."""
         path = os.path.join(self._directory, importing.FILE)
-        if not os.path.isfile(path):
-            return None  # SQLite would create it
         with suppress(OSError, *ERRORS):
-            if logged := os.path.isfile(path + LOG) and os.path.getsize(path + LOG) > 0:
+            if not is_file(path):
+                return None  # SQLite would create it
+            if logged := is_file(path + LOG) and os.path.getsize(path + LOG) > 0:
                 temporary = tempfile.mkdtemp(prefix="sheepdog-sums-")
                 weakref.finalize(self, shutil.rmtree, temporary, ignore_errors=True)
                 for suffix in ("", LOG):
@@ -149,7 +157,12 @@ class PackedDisk(StoppedDisk):
         for number, pack in sorted(packs.items()):
             path = pack_path(self._directory, number)
             stamp = read_stamp(self._directory, number, pack.stamp_at)
-            if not os.path.isfile(path):
+            try:
+                exists = is_file(path)
+            except OSError as error:
+                self.problems.append(f"{path} cannot be read: {error.strerror}")
+                continue
+            if not exists:
                 self.problems.append(f"{path} is missing")
             elif pack.version and (stamp is None or stamp.version < pack.version):
                 self.problems.append(f"{path} {'has lost its stamp' if stamp is None else 'is an older copy'}")
@@ -193,7 +206,7 @@ class PackedDisk(StoppedDisk):
 
 def _copy_readable(source: str, target: str) -> None:
     """Copies the file, with zeros for the pages that cannot be read."""
-    if not os.path.isfile(source):
+    if not is_file(source):
         return
     try:
         shutil.copyfile(source, target)

@@ -1,8 +1,8 @@
 """Reads a shard, and verifies it against its checksums.
 
 Without the family's lock, a read may overlap a change. The caller then repeats it under the lock if a block seems
-corrupt, or if blocks may have been freed meanwhile. A function with ``wait=False`` returns ``None`` if the page cache
-lacks something.
+corrupt, or if blocks may have been freed meanwhile. A function with ``wait=False`` returns ``None`` if it needs a file.
+Even a read of cached bytes may wait for the disk, because Linux reads ahead and updates the file's access time.
 
 An unreadable block counts as a corrupt one, for as long as the disk fails to read it.
 """
@@ -15,7 +15,7 @@ from functools import partial
 
 from sheepdog.api import file_io, sum_of
 from sheepdog_store_packs.blocks import Changes
-from sheepdog_store_packs.checksums import UNKNOWN, checksums_of_zeros, mismatches
+from sheepdog_store_packs.checksums import UNKNOWN, are_known, checksums_of_zeros, mismatches
 from sheepdog_store_packs.constants import BLOCK_BYTES, INSIDE, block_count
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.files import FILLER, Unreadable
@@ -47,10 +47,18 @@ RAISE, FILL, GIVE_UP = IfUnreadable
 
 
 def read(
-    disk: PackDisk, layout: Layout, buffer: memoryview, offset: int, *, wait: bool = True, verify: bool = True
+    disk: PackDisk,
+    layout: Layout,
+    buffer: memoryview,
+    offset: int,
+    *,
+    wait: bool = True,
+    verify: bool = True,
+    strict: bool = False,
 ) -> int | None:
     """The number of bytes read, which is short at the end of the shard.
 
+    :param strict: it returns ``None`` if a block has no checksum.
     :raises BadBlock: with ``verify``, for the first one in the range.
     """
     count = min(len(buffer), layout.size - offset)
@@ -60,14 +68,14 @@ def read(
     if offset & INSIDE or (end & INSIDE and end < layout.size):  # only whole blocks can be verified
         begin = offset & ~INSIDE
         wide = memoryview(bytearray(min(end + INSIDE & ~INSIDE, layout.size) - begin))
-        if read(disk, layout, wide, begin, wait=wait, verify=verify) is None:
+        if read(disk, layout, wide, begin, wait=wait, verify=verify, strict=strict) is None:
             return None
         buffer[:count] = wide[offset - begin : end - begin]
         return count
     if count < len(buffer):
         buffer = buffer[:count]
     sums = load(disk, layout, buffer, offset >> 12, RAISE if verify else FILL, wait=wait)
-    if sums is None:
+    if sums is None or (strict and not are_known(sums)):
         return None
     if count <= BLOCK_BYTES:
         if verify and sums[0] not in (sum_of(buffer), 0, UNKNOWN):
@@ -91,20 +99,18 @@ def load(
     :raises BadBlock: with ``RAISE``, for the first unreadable one.
     """
     layers, files, blocks = layout.layers[first : first + block_count(len(buffer))], disk.files, disk.blocks
+    if layers.count(HOLE) == len(layers):
+        _zero(buffer)
+        return checksums_of_zeros(len(buffer))
+    if not wait:
+        return None
     try:
         if layers.count(layer := layers[0]) < len(layers):
-            return _load_layers(disk, layout, buffer, first, layers, wait)
-        if layer == HOLE:
-            _zero(buffer)
-            return checksums_of_zeros(len(buffer))
+            return _load_layers(disk, layout, buffer, first, layers)
         slot = layout.slots[layer]
         changes = blocks.unapplied.get(slot, ())
-        if (sums := blocks.checksums(slot, first, first + len(layers), changes, wait=wait)) is None:
-            return None
-        if wait:
-            files.read(slot + (first << 12), buffer)
-        elif not files.read_cached(slot + (first << 12), buffer):
-            return None
+        sums = blocks.checksums(slot, first, first + len(layers), changes, wait=True)
+        files.read(slot + (first << 12), buffer)
     except Unreadable:
         return _load_readable(disk, layout, buffer, first, layers, unreadable)
     if changes:
@@ -149,11 +155,10 @@ def _read_by_block(
 
 
 def _load_layers(
-    disk: PackDisk, layout: Layout, buffer: memoryview, first: int, layers: bytearray, wait: bool
+    disk: PackDisk, layout: Layout, buffer: memoryview, first: int, layers: bytearray
 ) -> array[int] | None:
     runs, changes = _largest_layer_first(layers), _changes_of(disk, layout, layers)
-    if (sums := _checksums(disk, layout, first, len(buffer), layers, runs, changes, wait)) is None:
-        return None
+    sums = _checksums(disk, layout, first, len(buffer), layers, runs, changes, True)
     parts, holes, slots, count = [], [], layout.slots, len(buffer)
     for begin, stop, layer in runs:
         if layer != HOLE:
@@ -162,8 +167,7 @@ def _load_layers(
             holes.append(buffer[begin << 12 : stop << 12])
         else:
             _zero(buffer[begin << 12 : stop << 12])
-    if not disk.files.read_parts(parts, buffer, wait=wait):
-        return None
+    disk.files.read_parts(parts, buffer)
     for hole in holes:
         _zero(hole)
     for layer, its in changes.items():

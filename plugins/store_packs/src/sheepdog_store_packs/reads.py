@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -104,18 +105,26 @@ class PackedReads(ChecksummedStore, DirectFiles):
     def read_unverified(self, key: ShardKey, epoch: int | None, buffer: memoryview, *, offset_bytes: int) -> int:
         return self._read(key, epoch, buffer, offset_bytes, verify=False)
 
+    def read_verified(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> Verified:
+        disk, layout = self._find(name := name_of_version(key, None))
+        count = _read_unlocked(disk, name, layout, buffer, offset_bytes, True, True, strict=True)
+        return self._read_locked(key, None, buffer, offset_bytes, True) if count is None else Verified(count, True)
+
     def _read(self, key: ShardKey, epoch: int | None, buffer: memoryview, offset: int, *, verify: bool) -> int:
         name = name_of_version(key, epoch)
         disk, layout = self._find(name)
         count = None if disk.saved is not None else _read_unlocked(disk, name, layout, buffer, offset, True, verify)
-        if count is None:
-            with self._locked(name) as (disk, layout):
-                try:
-                    count = reading.read(disk, layout, buffer, offset, verify=verify)
-                except reading.BadBlock as error:
-                    raise ShardCorrupt(key.oid, key.index, str(error), epoch=epoch) from None
-        assert count is not None, "a read that waits under the lock has a result"
-        return count
+        return self._read_locked(key, epoch, buffer, offset, verify).count if count is None else count
+
+    def _read_locked(self, key: ShardKey, epoch: int | None, buffer: memoryview, offset: int, verify: bool) -> Verified:
+        with self._locked(name_of_version(key, epoch)) as (disk, layout):
+            try:
+                count = reading.read(disk, layout, buffer, offset, verify=verify)
+            except reading.BadBlock as error:
+                raise ShardCorrupt(key.oid, key.index, str(error), epoch=epoch) from None
+            assert count is not None, "a read that waits under the lock has a result"
+            sums = reading.checksums(disk, layout, offset >> 12, block_count(offset + count))
+        return Verified(count, sums is not None and are_known(sums))
 
     def try_read_into(self, key: ShardKey, buffer: memoryview, *, offset_bytes: int) -> int | None:
         name = (key[0], key[1], LIVE)
@@ -123,19 +132,6 @@ class PackedReads(ChecksummedStore, DirectFiles):
             if (layout := disk.try_find(name)) is not None:
                 return _read_unlocked(disk, name, layout, buffer, offset_bytes, False, True)
         return None
-
-    def place_of(self, key: ShardKey, offset: int, length: int) -> tuple[Ticket, int] | None:
-        if (found := self._disks.try_find((key[0], key[1], LIVE))) is None:
-            return None
-        disk, layout = found
-        layers = layout.layers[offset >> 12 : block_count(offset + length)]
-        if not layers or layers[0] == HOLE or layers.count(layers[0]) < len(layers):
-            return None
-        slot = layout.slots[layers[0]]
-        if any(change.held for change in disk.blocks.unapplied.get(slot, ())):
-            return None
-        file = disk.files.file_if_open(slot >> 32)
-        return None if file is None else (file, (slot & OFFSET_MASK) + offset)
 
     def locate(
         self, key: ShardKey, offset: int, length: int
@@ -155,14 +151,17 @@ class PackedReads(ChecksummedStore, DirectFiles):
         if layer == HOLE or (length > BLOCK_BYTES and layers.count(layer, first, end) < end - first):
             return None
         slot = layout.slots[layer]
-        if slot in disk.blocks.unapplied or (file := disk.files.file_to_read(slot >> 32)) is None:
+        changes = disk.blocks.unapplied.get(slot, ())
+        if changes and any(one.first < end and first < one.first + len(one.sums) for one in changes):
+            return None
+        if (file := disk.files.file_to_read(slot >> 32)) is None:
             return None
         data = bytearray(length)
         read = file, data, (slot & OFFSET_MASK) + offset
-        if disk.blocks.has_unsaved(slot):
-            if (known := disk.blocks.checksums(slot, first, end, (), wait=False)) is None:
+        if recent := disk.blocks.recent(slot, first, end, ()):
+            if len(recent) < end - first:
                 return None
-            return (read,), data, bytearray(known)
+            return (read,), data, bytearray(array("I", map(recent.__getitem__, range(first, end))))
         side = disk.files.side.locate(slot + offset, end - first)
         return None if side is None else ((read, side), data, side[1])
 
@@ -254,13 +253,15 @@ def _read_unlocked(
     offset: int,
     wait: bool,
     verify: bool,
+    *,
+    strict: bool = False,
 ) -> int | None:
     """``None`` also if a block seems corrupt, or if blocks of the layout may have been freed during the read."""
     reclaims, changes = disk.reclaims, layout.changes
     if disk.cache.get(name) is not layout:
         return None
     try:
-        count = reading.read(disk, layout, buffer, offset, wait=wait, verify=verify)
+        count = reading.read(disk, layout, buffer, offset, wait=wait, verify=verify, strict=strict)
     except reading.BadBlock:
         return None
     except StoreBusy:

@@ -11,8 +11,9 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from sheepdog.api import LoggedWrite
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
-from sheepdog_store_packs.checksums import UNKNOWN, checksums_of
+from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, checksums_of_zeros
 from sheepdog_store_packs.constants import BLOCK_BYTES, block_count
 from sheepdog_store_packs.layout import LIVE, runs_of
 from sheepdog_store_packs.log_format import Record
@@ -70,9 +71,20 @@ def unmarked(records: Sequence[Record]) -> set[int]:
     return oids - {0}
 
 
+def last_writes(earlier: Sequence[Record], records: Sequence[Record]) -> dict[int, list[LoggedWrite]]:
+    """See ``ChecksummedStore.take_last_writes``. :param earlier: as in ``LogContent``."""
+    writes: dict[int, list[LoggedWrite]] = {}
+    for at, record in enumerate((*earlier, *records)):
+        for change in record.batch.blocks:
+            if change.oid and change.kind is not Kind.SUMS:
+                sums = checksums_of_zeros(change.length) if change.kind is Kind.HOLES else change.sums
+                writes.setdefault(change.oid, []).append(LoggedWrite(max(0, len(earlier) - at), change.first, sums))
+    return writes
+
+
 def blocks_of(records: Sequence[Record], rows: Batch, stored: Stored) -> BlockReplay:
     """:param rows: the ``rows_of`` these records, as far as they take effect."""
-    changes = [change for record in records for change in record.batch.blocks]
+    changes = [change for record in records for change in record.batch.blocks if change.kind is not Kind.HOLES]
     flushed = {(one.number, one.slot, one.first) for one in changes if one.kind is Kind.FLUSHED}
     replay = BlockReplay()
     for change in changes:

@@ -20,6 +20,7 @@ from functools import partial
 from sheepdog.api import (
     ConfigError,
     Disk,
+    LoggedWrite,
     Reserve,
     StoreDamaged,
     StoreError,
@@ -29,8 +30,10 @@ from sheepdog.api import (
     check_access,
     file_io,
     inaccessible,
+    is_directory,
     is_full,
     is_inaccessible,
+    may_exist,
 )
 from sheepdog_store_packs import importing, kept_writes, log_format, replay, salvage
 from sheepdog_store_packs.alarm import Alarm
@@ -59,7 +62,11 @@ class NoSpaceToOpen(ConfigError):
 
 
 def has_packs(disk: Disk) -> bool:
-    return os.path.isdir(os.path.join(disk.path, PACKS))
+    """:raises StoreError: the disk cannot tell."""
+    try:
+        return is_directory(os.path.join(disk.path, PACKS))
+    except OSError as error:
+        raise disk.trouble(error, f"opening {disk.path}/{PACKS}") from error
 
 
 def attribute_of(path: str) -> bytes | None:
@@ -83,14 +90,21 @@ def _check_access(directory: str) -> None:
         check_access(os.path.join(directory, name) for name in names)
 
 
-def examine_log(directory: str, index_format: int, commits: int) -> tuple[LogContent, bool]:
+def examine_log(
+    directory: str, index_format: int, commits: int, *, with_earlier: bool = False
+) -> tuple[LogContent, bool]:
     """What the next start has to replay, and whether the side files are valid. Changes nothing.
 
     :raises OSError: as ``read_log``.
     """
-    attribute, left = attribute_of(os.path.dirname(directory)), log_format.read_log(directory)
-    if index_format != FORMAT_IN_USE and not (attribute == IN_USE and left.records):
-        return LogContent(None if left.records else left.header), attribute == b"%d" % commits
+    attribute, left = (
+        attribute_of(os.path.dirname(directory)),
+        log_format.read_log(directory, with_earlier=with_earlier),
+    )
+    has_stopped = attribute == b"%d" % commits
+    is_needed = (attribute == IN_USE and left.records) or (left.is_outdated and attribute and not has_stopped)
+    if index_format != FORMAT_IN_USE and not is_needed:
+        return LogContent(None if left.records or left.is_outdated else left.header), has_stopped
     if left.header is not None and left.header.boot not in (b"", boot_id().encode()):
         return LogContent(), False  # the machine went down while the node ran without flushing
     if left.header is not None and left.header.commits > commits and not left.damage:
@@ -115,6 +129,8 @@ class OpenedDisk(LoggedDisk):
         """The checksums of an earlier release, until they are imported."""
         self.unmarked: set[int] = set()
         """As in ``ChecksummedStore``."""
+        self.last_writes: dict[int, list[LoggedWrite]] = {}
+        """As in ``ChecksummedStore.take_last_writes``."""
         self._cannot_keep = False
         disk.check()
         _check_access(self.directory)
@@ -144,9 +160,9 @@ class OpenedDisk(LoggedDisk):
             file_io.sync_directory(directory)
             file_io.sync_directory(disk.path)
         except OSError as error:
-            if is_full(error) and os.path.exists(path := os.path.join(directory, FILE)):
+            if is_full(error) and may_exist(path := os.path.join(directory, FILE)):
                 raise NoSpaceToOpen(f"no space to rewrite {path}; free as much space as that file takes") from error
-            if is_inaccessible(error) and not is_full(error) and os.path.exists(os.path.join(directory, FILE)):
+            if is_inaccessible(error) and not is_full(error) and may_exist(os.path.join(directory, FILE)):
                 raise inaccessible(error, error.filename or directory) from error
             raise disk.trouble(error, f"opening {directory}") from error
         self.index = Index(disk, directory, self.alarm, durable=self.durable)
@@ -169,7 +185,10 @@ class OpenedDisk(LoggedDisk):
         self.frozen = self.index.frozen()
         """The families whose blocks must not be freed, because the index has lost rows of them."""
         try:
-            left, has_checksums = examine_log(self.directory, self.index.format(), state.commits)
+            left, has_checksums = examine_log(
+                self.directory, self.index.format(), state.commits, with_earlier=self._options.has_marks
+            )
+            self.last_writes = replay.last_writes(left.earlier, left.records)
             if left.is_torn and not left.damage and self._options.log_torn is not None:
                 self._options.log_torn()
             if left.damage:
@@ -221,7 +240,9 @@ class OpenedDisk(LoggedDisk):
 
     def _open_checksums(self, header: Header | None, *, valid: bool) -> None:
         side, packs, has_shards = self.files.side, self.files.packs, not self.index.is_empty()
-        side.remove_all([pack for pack in side.numbers() if not (valid and os.path.lexists(self.files.path(pack)))])
+        # A pack that is missing or unreadable may return, and nothing could tell its bad blocks without its checksums.
+        kept = {pack for pack in side.numbers() if valid and (pack in packs or may_exist(self.files.path(pack)))}
+        side.remove_all([pack for pack in side.numbers() if pack not in kept])
         side.check(packs)
         complete = side.covers({pack: one.length for pack, one in packs.items()})
         self._unknown = not complete or (bool(packs) and (header is None or header.unknown))
@@ -230,7 +251,7 @@ class OpenedDisk(LoggedDisk):
         if not valid and has_shards:
             logger.info("%s: taking over the checksums of the former release in the background", self.disk.path)
             importing.remove_unless_current(self.directory)
-        committed = {pack: length for pack, length in self._lengths.items() if os.path.lexists(self.files.path(pack))}
+        committed = {pack: length for pack, length in self._lengths.items() if may_exist(self.files.path(pack))}
         if not valid and has_shards:  # from now on, a missing side file is a lost one
             for pack, length in committed.items():
                 side.reserve(pack, length)
@@ -273,7 +294,7 @@ class OpenedDisk(LoggedDisk):
                     self.files.read(address, content)
                 except Unreadable:
                     self.files.read_blocks(address, content)
-        sums = self.files.side.read(address, block_count(length), wait=True)
+        sums = self.files.side.read(address, block_count(length))
         assert sums is not None, "a read that waits has a result"
         return content, sums
 

@@ -19,7 +19,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from itertools import count
 
-from sheepdog.api import ConfigError, Reserve, is_inaccessible, path_exists, remove_path, sync_directory
+from sheepdog.api import (
+    ConfigError,
+    Reserve,
+    is_file,
+    is_inaccessible,
+    path_exists,
+    remove_path,
+    sync_directory,
+)
 from sheepdog_store_packs import inspection, log_format, records
 from sheepdog_store_packs.constants import FILE_MODE
 from sheepdog_store_packs.databases import full_as_oserror, open_database
@@ -129,7 +137,7 @@ def _raising_for_the_host(path: str) -> Iterator[None]:
 
 
 def _is_no_obstacle(path: str) -> bool:
-    return os.path.isfile(path) or not path_exists(path, follow_symlinks=False)
+    return is_file(path) or not path_exists(path, follow_symlinks=False)
 
 
 def _check_host(path: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -16,6 +16,7 @@ from sheepdog.api import (
     DiskSet,
     Incoming,
     Lineage,
+    LoggedWrite,
     ObjectNotFound,
     ObjectStore,
     ShardCorrupt,
@@ -95,6 +96,14 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
 
     def unmarked(self) -> Set[int]:
         return self._unmarked
+
+    def take_last_writes(self) -> Mapping[int, Sequence[LoggedWrite]]:
+        writes: dict[int, list[LoggedWrite]] = {}
+        for disk in self._disks.open:
+            for oid, its in disk.last_writes.items():
+                writes[oid] = sorted((*writes.get(oid, ()), *its), key=lambda one: -one.age)  # it may have moved
+            disk.last_writes = {}
+        return writes
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
@@ -253,11 +262,11 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
             syncs = durable or not disk.durable
             writing.write(disk, name, layout, memoryview(data), offset_bytes, syncs=syncs)
         try:
-            _changed(disk, key.oid, durable)
+            is_confirmed = _changed(disk, key.oid, durable)
         except BaseException:
             disk.copy_borrowed_data(key.oid)
             raise
-        if durable:
+        if durable and not is_confirmed:
             disk.confirm_shard(key.index)
 
     def discard(self, key: ShardKey, *, offset_bytes: int, length_bytes: int, durable: bool) -> None:
@@ -509,12 +518,15 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         self._disks.close()
 
 
-def _changed(disk: PackDisk, oid: int, durable: bool) -> None:
-    """Follows a change, without the family's lock. With ``-n``, the log lets it survive the process."""
-    if durable or not disk.durable:
-        disk.sync((oid,))
+def _changed(disk: PackDisk, oid: int, durable: bool) -> bool:
+    """Follows a change, without the family's lock. With ``-n``, the log lets it survive the process.
+
+    The result is that of ``PackDisk.sync``.
+    """
+    is_confirmed = (durable or not disk.durable) and disk.sync((oid,))
     if disk.backlog:
         disk.commit()
+    return is_confirmed
 
 
 def _is_small(layout: Layout) -> bool:

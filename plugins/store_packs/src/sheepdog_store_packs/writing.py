@@ -237,6 +237,7 @@ def discard(disk: PackDisk, name: Name, layout: Layout, offset: int, length: int
     with disk.lock:
         layout.reserved = False
         _set_layers(disk, name, layout, first, bytearray(last - first))
+        disk.add_changes((BlockChange(Kind.HOLES, name.oid, 0, first, last - first << 12),))
         for slot in slots:
             disk.log_punch(slot, first, last)
     if slots:

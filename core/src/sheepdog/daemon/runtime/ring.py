@@ -1,11 +1,13 @@
-"""Reads from a disk that the event loop starts and waits for itself, with io_uring.
+"""Reads from a disk that the event loop queues and completes itself, with io_uring.
 
 A worker thread needs the interpreter before and after its system call, so each hand-over costs several thread switches.
-A ring needs none. It is optional: it takes the C extension, asyncio, and Linux 5.12 or later with io_uring permitted,
+A ring needs fewer. It is optional: it takes the C extension, asyncio, and Linux 5.12 or later with io_uring permitted,
 which container runtimes often forbid. Every caller can also do its work on a worker thread.
 
-The reads of one pass start together. Notifying the disk costs as much as the rest of a small read, above all in a
-virtual machine, and they then share that.
+The loop never enters the kernel for a read. That call sleeps while the queue of the device is full, and while the file
+system reads an extent tree. So the ring has a thread that submits, and that stays outside the interpreter.
+
+The reads of one pass start together. They share the wake-up of that thread, and the notification of the disk.
 
 Durable writes stay on worker threads. The kernel hands them to a thread of its own, so a ring saves less than a tenth.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import threading
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
@@ -54,7 +57,7 @@ class Ring:
         """
         from sheepdog.daemon.runtime import _ring
 
-        self._start_reads, self._reap = _ring.start_reads, _ring.reap
+        self._start_reads, self._reap, self._stop = _ring.start_reads, _ring.reap, _ring.stop
         self._ring, self._fd = _ring.create(ENTRIES * PARTS_MAX)
         self._loop, self._idle = loop, idle
         self._tag = 0
@@ -62,15 +65,18 @@ class Ring:
         """Reads start at the end of its passes, and the callbacks of those that end together are one pass."""
         self.in_flight: dict[int, _Transfer] = {}
         """By tag, the oldest first."""
-        self._unstarted: list[tuple[int, bytearray | memoryview, int, int]] = []
+        self._unstarted: list[tuple[int, bytearray | memoryview, int, int, Ticket | None]] = []
         self._pass_began_s = 0.0
         self._given_up: dict[int, _Transfer] = {}
+        self._thread = threading.Thread(target=_ring.submit, args=(self._ring,), name="sheepdog-ring", daemon=True)
+        self._thread.start()
         loop.add_reader(self._fd, self._deliver)
 
     def read(self, parts: Sequence[Part], done: Callable[[bool], None]) -> bool:
         """Reads up to ``PARTS_MAX`` parts; ``False`` if the ring cannot take them.
 
-        ``done`` learns whether all buffers are full. If not, the kernel may still write to them.
+        ``done`` learns whether all buffers are full. If not, the kernel may still write to them. The read of the first
+        part fails if its file has lost its name.
         """
         if self._given_up or len(self.in_flight) >= ENTRIES or self._ring is None:
             return False
@@ -82,7 +88,7 @@ class Ring:
         transfer.began_s, transfer.done, transfer.parts = self._pass_began_s, done, parts
         transfer.left = transfer.missing_bytes = 0
         for file, buffer, offset in parts:
-            unstarted.append((file.fd, buffer, offset, tag))
+            unstarted.append((file.fd, buffer, offset, tag, None if transfer.left else file))
             transfer.left += 1
             transfer.missing_bytes += len(buffer)
         if is_first:
@@ -92,7 +98,7 @@ class Ring:
     def _start(self) -> None:
         reads, self._unstarted = tuple(self._unstarted), []
         if self._ring is not None and (count := self._start_reads(self._ring, reads)) < len(reads):
-            self._end([(tag, 0) for *_, tag in reads[count:]])
+            self._end([(tag, 0) for *_, tag, _ in reads[count:]])
 
     def oldest_start_s(self) -> list[float]:
         """When the oldest transfer began, if there is one."""
@@ -106,10 +112,13 @@ class Ring:
             transfer.done(False)
 
     def close(self) -> None:
-        """No callback follows. Buffers that the kernel may still use are never freed."""
+        """No callback follows. Files and buffers that the kernel may still use are never freed."""
         self._loop.remove_reader(self._fd)
+        self._stop(self._ring)
+        if not (self.in_flight or self._given_up):  # otherwise it may wait for a disk
+            self._thread.join()
         for transfer in (*self.in_flight.values(), *self._given_up.values()):
-            _abandoned.extend(buffer for _, buffer, _ in transfer.parts)
+            _abandoned.extend(transfer.parts)
         self.in_flight.clear()
         self._ring = None
 
@@ -136,4 +145,4 @@ class Ring:
             self._idle()
 
 
-_abandoned: list[bytearray | memoryview] = []
+_abandoned: list[Part] = []

@@ -117,9 +117,13 @@ class LocalBackend:
         self._named_classes = named_classes
         self._open_packs = open_packs
         self._switching = anyio.Lock()  # a format and a conversion both change the engine
-        self.take(store)
+        self.take(store, {} if store is None else self.find_classes(store))
 
-    def take(self, store: LocalStore | None) -> None:
+    def find_classes(self, store: LocalStore) -> dict[str, str]:
+        """The class of each disk of the store. Blocks."""
+        return {path: class_of_disk(path, self._named_classes) for path in store.weights()}
+
+    def take(self, store: LocalStore | None, classes: Mapping[str, str]) -> None:
         """Uses this open store from now on. With an absent one, the node has none, like a gateway."""
         self.store = None if store is None or store.is_absent else store
         self._paths: list[str] = [] if store is None else list(store.weights())
@@ -127,7 +131,7 @@ class LocalBackend:
             store.follow(self._state, self._state.disks_for)
         if self.store is not None and self._draining in self._paths:
             self.store.drain_disk(self._draining)
-        self._set_classes({path: class_of_disk(path, self._named_classes) for path in self._paths})
+        self._set_classes(classes)
 
     def _set_classes(self, classes: Mapping[str, str]) -> None:
         """Publishes the engine's abilities. Without ``DiskPlacement``, all disks must have one class."""
@@ -273,12 +277,13 @@ class LocalBackend:
         return False
 
     def expect(self, disks: Iterable[str]) -> None:
-        """Records each configured disk that is not in use as failed."""
+        """Records each configured disk that is not in use as failed. Blocks."""
         used = {os.path.realpath(path) for path in self._paths}
         for path in disks:
             if os.path.realpath(path) not in used:
-                self.failed[_without_slashes(path)] = "it could not be used when the sheep started"
-                self.identity.disk_removed(path, self.failed[_without_slashes(path)])
+                why = "it could not be used when the sheep started"
+                self.failed = self.failed | {_without_slashes(path): why}  # the event loop may be reading the old one
+                self.identity.disk_removed(path, why)
 
     async def plug(self, path: str, disk_class: str | None = None) -> None:
         """See ``interfaces.Backend``."""

@@ -10,6 +10,7 @@ from functools import partial
 from sheepdog.daemon.storage.disk_labels import read_label
 from sheepdog.daemon.storage.disk_watch import CHECK_FILE, write_probe
 from sheepdog.errors import SheepdogError
+from sheepdog.toolkit.directories import files_below, may_exist
 from sheepdog.toolkit.file_access import is_full, is_inaccessible
 
 NO_ANSWER = "it does not answer"
@@ -70,15 +71,14 @@ def place_of(path: str) -> tuple[int, int, bool] | None:
     except OSError:
         return None
     device = status.st_dev
-    return device, status.st_ino, os.path.exists(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}")
+    return device, status.st_ino, may_exist(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}")
 
 
 def drop_cache(path: str) -> None:
     """Makes the next reads come from the disk. After a failed flush, the page cache has data that the disk lacks."""
-    for directory, _, names in os.walk(path):
-        for name in names:
-            fd = os.open(os.path.join(directory, name), os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-            try:
-                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-            finally:
-                os.close(fd)
+    for file in files_below(path):
+        fd = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        try:
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        finally:
+            os.close(fd)

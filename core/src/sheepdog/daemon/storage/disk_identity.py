@@ -36,6 +36,7 @@ from sheepdog.daemon.storage.storedir import OWN_DIRECTORIES, StoreDirectory, co
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.store_health import VOLATILE
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.directories import may_exist
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.toolkit.textfiles import write_text
 
@@ -62,8 +63,7 @@ class FileIdentity(Identity):
         self.away = bool(found.awaited) or not (found.paths or config.gateway)
         """The node runs without its disks, so none may be touched."""
         if not self.away:
-            self.disks_moved, self.disk_lost = found.disks_moved, found.disk_lost
-            self.disk_outdated = found.disk_outdated
+            self.found = found.findings
         self.base = config.base
         self.mount = mount_point(config.base)
         self._config = config
@@ -85,6 +85,12 @@ class FileIdentity(Identity):
     def disks(self) -> dict[str, DiskRecord]:
         """The records of all disks that the host knows."""
         return self._disks.copy()
+
+    def disk_ids(self, *, absent: bool) -> frozenset[str]:
+        disks = self.disks()
+        if absent:
+            return frozenset(disk.id for disk in disks.values() if disk.valid_until)
+        return frozenset(disks[path].id for path in self.paths() if path in disks)
 
     @property
     def outlives_disks(self) -> bool:
@@ -145,7 +151,7 @@ class FileIdentity(Identity):
                 raise StoreError(f"{path} contains {own}, which the node needs, and a new disk is erased")
         if contains(self.base, path) and os.path.relpath(os.path.realpath(path), self.base) in OWN_DIRECTORIES:
             raise StoreError(f"{path} is a part of the base directory, and a new disk is erased")
-        if os.path.exists(os.path.join(path, LABEL_FILE)) and (user := node_using(path, self.record.address)):
+        if may_exist(os.path.join(path, LABEL_FILE)) and (user := node_using(path, self.record.address)):
             raise StoreError(f"{path} was not erased, because {user}")
 
     def disk_added(self, path: str) -> None:
@@ -165,7 +171,7 @@ class FileIdentity(Identity):
     def disks_wiped(self) -> None:
         with self._lock:
             for path, disk in self._disks.items():
-                if not disk.out and not os.path.exists(os.path.join(path, LABEL_FILE)):
+                if not disk.out and not may_exist(os.path.join(path, LABEL_FILE)):
                     self._disks[path] = new_disk(path, plugged=disk.plugged)
             self._store_disks()
 

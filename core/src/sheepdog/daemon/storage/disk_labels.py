@@ -19,7 +19,12 @@ from sheepdog.daemon.storage.storedir import FILE_MODE
 from sheepdog.file_reads import read_at
 from sheepdog.model.inert import inert
 from sheepdog.toolkit import linux
-from sheepdog.toolkit.directories import open_or_replace, sync_directory
+from sheepdog.toolkit.directories import (
+    files_below,
+    is_directory,
+    open_or_replace,
+    sync_directory,
+)
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.toolkit.filestore.io import write_all
 
@@ -91,13 +96,11 @@ def advance_label(path: str, label: Label) -> bool:
 
 
 def is_empty(path: str) -> bool:
-    """Whether the directory is missing or contains no data, at any depth."""
-    for directory, directories, files in os.walk(path):
-        if directory == path and "lost+found" in directories:
-            directories.remove("lost+found")
-        if set(files) - {LABEL_FILE, ACCEPT_FILE, *PROBES}:
-            return False
-    return True
+    """Whether the directory is missing or contains no data, at any depth. One that cannot be listed may have some."""
+    try:
+        return all(os.path.basename(file) in (LABEL_FILE, ACCEPT_FILE, *PROBES) for file in files_below(path))
+    except OSError:
+        return False
 
 
 def some_files(path: str, *, foreign: bool = False) -> str:
@@ -111,7 +114,7 @@ def some_files(path: str, *, foreign: bool = False) -> str:
 
 
 def _files(path: str, *, foreign: bool) -> Iterator[str]:
-    waiting = [""] if os.path.isdir(path) else []
+    waiting = [""] if is_directory(path) else []
     while waiting:
         with os.scandir(os.path.join(path, directory := waiting.pop())) as entries:
             for entry in entries:

@@ -22,9 +22,11 @@ from sheepdog.daemon.storage.disk_labels import Label, is_empty, mount_point, re
 from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord, read_host_file, read_identity
 from sheepdog.daemon.storage.storedir import NO_DISK, StoreDirectory
 from sheepdog.errors import ConfigError
+from sheepdog.model.findings import Finding
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
+from sheepdog.toolkit.directories import path_exists
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
-from sheepdog.toolkit.state_files import COPIES
+from sheepdog.toolkit.state_files import keeps_copies
 
 DROP_FILE = "sheepdog-drop-disks"  # in the base directory: start without the disks that would be refused
 ANSWER_S = 4.0  # for a disk at the start; a slower one is used as soon as it answers
@@ -36,11 +38,12 @@ class DirectoryRefused(ConfigError):
 
 @dataclass(slots=True)
 class Survey:
-    """The result of the check. The flags have the meaning that they have in ``Identity``.
+    """The result of the check.
 
     :param disks: all disks that the host knows, by path, also those that are not used.
     :param failed: the disks that are not used although the operator expects them to be, and why.
     :param awaited: the disks that were in use and cannot be used now, and why. They keep their records.
+    :param is_urgent: the operator wants the node to continue without those at once. That gives up none of them.
     :param known: the records as they are stored.
     """
 
@@ -49,11 +52,10 @@ class Survey:
     disks: dict[str, DiskRecord] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     awaited: dict[str, str] = field(default_factory=dict)
+    is_urgent: bool = False
     known: dict[str, DiskRecord] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
-    disks_moved: bool = False
-    disk_lost: bool = False
-    disk_outdated: bool = False
+    findings: Finding = Finding.NOTHING
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -69,7 +71,7 @@ def new_disk(path: str, *, plugged: bool = False) -> DiskRecord:
 def outlives_disks(config: SheepConfig, known: Collection[str]) -> bool:
     """Whether the sheep runs on without these disks: it is a thin node with a configuration file and data disks."""
     has_data_disks = not config.gateway and any(path != os.path.join(config.base, "obj") for path in known)
-    return config.file is not None and has_data_disks and os.path.isdir(os.path.join(config.base, COPIES))
+    return config.file is not None and has_data_disks and keeps_copies(config.base)
 
 
 def compare(config: SheepConfig, known: dict[str, DiskRecord], troubles: Mapping[str, str]) -> Survey:
@@ -116,8 +118,16 @@ def survey(config: SheepConfig, *, writes: bool = False) -> Survey:
     return found
 
 
+def is_accepted(directory: str) -> bool:
+    """Whether the operator wants the directory to be used as it is."""
+    return _has(directory, ACCEPT_FILE)
+
+
 def _has(directory: str, marker: str) -> bool:
-    return os.path.exists(os.path.join(directory, marker))
+    """Whether the operator has left the marker. A failing disk permits nothing."""
+    with suppress(OSError):
+        return path_exists(os.path.join(directory, marker))
+    return False
 
 
 def _refuse_lost_base(config: SheepConfig) -> None:
@@ -207,8 +217,10 @@ class _Comparison:
             raise DirectoryRefused("\n".join([*lines, NO_DISK]))
         before = {path: disk.id for path, disk in self._known.items() if not disk.out}
         now = {path: found.disks[path].id for path in found.paths}
-        found.disks_moved = before != now
-        found.disk_lost = not set(before.values()) <= set(now.values())
+        if before != now:
+            found.findings |= Finding.MOVED
+        if not set(before.values()) <= set(now.values()):
+            found.findings |= Finding.LOST
         for path, disk in self._known.items():
             if path not in found.disks and disk.id not in now.values():
                 found.disks[path] = replace(disk, plugged=False, out=disk.out or "the sheep has run without it")
@@ -236,7 +248,8 @@ class _Comparison:
         if is_empty(path):
             return self._empty(path, expected)
         if label is None and (expected is None or self._accepted(path)):
-            self._found.disk_outdated |= expected is not None
+            if expected is not None:
+                self._found.findings |= Finding.OUTDATED
             return new_disk(path)
         if label is None and expected is not None and self._is_lenient(path, expected):
             return replace(expected, out=expected.out or "it has lost its label")
@@ -252,7 +265,7 @@ class _Comparison:
             return self._refuse(path, f"has the same label as {twin}", "One is a copy; put back the right disk.")
         if disk.out or label.generation < disk.generation:
             if self._accepted(path):
-                self._found.disk_outdated = True
+                self._found.findings |= Finding.OUTDATED
             elif disk.out:
                 return disk
             else:
@@ -264,7 +277,7 @@ class _Comparison:
                     f"the base directory {base} is an old copy: it is older than the disk {path}. Put back the current "
                     f"one. To use it anyway: touch {base}/{ACCEPT_FILE}"
                 )
-            self._found.disk_outdated = True
+            self._found.findings |= Finding.OUTDATED
         # A label that is one ahead must not advance again before the record has caught up.
         generation = disk.generation if label.generation == disk.generation + 1 > 1 else label.generation
         return DiskRecord(label.id, generation, mount_point(os.path.realpath(path)))
@@ -299,8 +312,7 @@ class _Comparison:
     def _await(self, path: str, expected: DiskRecord, why: str) -> DiskRecord:
         if expected.out:
             return expected
-        if self._drop:
-            return replace(expected, out=why)
+        self._found.is_urgent = self._drop
         self._found.awaited[path] = why
         return expected
 

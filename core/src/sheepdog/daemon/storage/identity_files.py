@@ -19,6 +19,10 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import HostRecord, Seen
 from sheepdog.errors import ConfigError
 from sheepdog.model.hosts import host_of
+from sheepdog.toolkit.directories import (
+    names_in,
+    remove_path,
+)
 from sheepdog.toolkit.state_files import read_state_file
 
 IDENTITY_FILE = "identity"
@@ -35,8 +39,9 @@ class DiskRecord:
     :param mount: the mount point that the disk was under.
     :param plugged: ``dog node md plug`` added the disk, and the command line does not name it.
     :param out: why the disk is not used any more; empty while it is in use.
-    :param valid_until: if not 0, the node gave up waiting for the disk, whose shards have all writes up to this epoch.
-    :param lacks_log: but some of those writes may be missing, because a log or the node's record of them is gone.
+    :param valid_until: if not 0, the disk is *absent*: the node runs without it, and uses it again when it is back. Its
+        shards have all writes up to this epoch.
+    :param lacks_log: but it may lack some of them, unless ``absent_logs`` has kept those.
     """
 
     id: str = ""
@@ -103,9 +108,10 @@ def host_file_path(config: SheepConfig) -> str | None:
 
 def forget_host_files(config_file: str) -> None:
     """Removes the host files, because a host that is set up again expects nothing of its directories."""
-    for path in glob.glob(f"{glob.escape(config_file)}.*.identity"):
-        with suppress(OSError):
-            os.unlink(path)
+    directory, name = os.path.split(os.path.abspath(config_file))
+    with suppress(OSError):  # a file that stays makes the node refuse its start, and name the remedy
+        for one in names_in(directory, f"{glob.escape(name)}.*.identity"):
+            remove_path(os.path.join(directory, one))
 
 
 def read_host_file(config: SheepConfig) -> HostFile | None:

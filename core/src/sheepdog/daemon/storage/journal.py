@@ -22,7 +22,6 @@ next start replays them.
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -37,12 +36,15 @@ from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory, pack_known
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, entry_bytes
+from sheepdog.toolkit.directories import is_directory
 
 logger = logging.getLogger(__name__)
 
 RETRY_S = 0.1  # after a disk refused to flush
 DEFAULT_SHIFT = 22  # of object sizes
 _UNFLUSHED = frozenset({JournalKind.STORE, JournalKind.REMOVE, JournalKind.UNDO, JournalKind.SHARE})
+# If one node lacks such an entry, all others roll its write back, even an acknowledged one.
+_DECISIVE = frozenset({JournalKind.UNDO, JournalKind.DONE})
 _CHANGES = _UNFLUSHED | {JournalKind.FORGET}
 _key_of = tuple.__new__  # costs a third of the generated constructor
 _META_BYTES = 4096  # an upper limit for the size of a record without the old bytes
@@ -75,7 +77,7 @@ class Journal:
         :param ends: the record of how far the files reach.
         :raises ConfigError: the directory is missing or has no space for them, or its disk fails.
         """
-        if not os.path.isdir(directory):
+        if not is_directory(directory):
             raise ConfigError(f"the journal directory {directory} does not exist")
         left = left or Left()
         self._undo = self._collecting(left.undo)
@@ -393,7 +395,8 @@ class Journal:
             if buffers:
                 file.append(buffers, length)
                 if self.synced:  # otherwise a power loss could leave the record ahead of the file
-                    self._ends.appended(self._place(file), batch[done - 1].number)
+                    confirms = any(entry.kind in _DECISIVE for entry in batch[first:done])
+                    self._ends.appended(self._place(file), batch[done - 1].number, confirms=confirms)
                 with self._lock:
                     file.keys.update(keys)
                     file.last_number = self._durable = batch[done - 1].number

@@ -293,6 +293,14 @@ def replay(
         raise ConfigError(f"the journal in {directory} has an invalid entry ({error}). {_DISCARD}") from error
 
 
+def apply(entries: list[JournalEntry], store: ObjectStore) -> None:
+    """As ``replay``, for entries that were read earlier, and the store of a thin node.
+
+    :raises SheepdogError: some may not be applied.
+    """
+    _Replay(store, 0, sparse=True, needs_all_disks=True).run(entries)
+
+
 def remove_replayed(directory: str, name: str, left: Left) -> None:
     """Removes both files, the older one first: a replay of it alone would undo the changes of the newer one.
 

@@ -1,9 +1,10 @@
 """Records how far the two files of a journal or small-write log must reach, so that a thin node notices damage.
 
 Without this record, a log that was deleted, cut short or replaced by an older copy looks like one that the node never
-wrote further, and a wrong bit looks like a torn write. The record follows each append without a flush. A power loss can
-therefore leave it behind the log, which only weakens the check, but never ahead of it. The ``manifest``
-says whether the record must exist, so the loss of all three files is noticed too.
+wrote further, and a wrong bit looks like a torn write. The record follows each append, and is flushed only for
+erasure-coded changes. A power loss can leave it behind the log, which weakens the check, but never ahead of it. The
+``manifest`` says whether the record must exist, so the loss of all three files is noticed too. An attribute of the
+directory repeats the record, and reveals older copies of all three.
 """
 
 from __future__ import annotations
@@ -17,11 +18,15 @@ from struct import Struct
 
 from xxhash import xxh3_64_intdigest
 
-from sheepdog.daemon.storage.manifest import note_log, open_logs
+from sheepdog.daemon.storage.manifest import may_be_file, note_log, open_logs
 from sheepdog.errors import ConfigError
 from sheepdog.file_reads import read_content
 from sheepdog.model.journal_entry import PlacedEntry
-from sheepdog.toolkit.directories import remove_path, sync_directory
+from sheepdog.toolkit.directories import (
+    may_exist,
+    remove_path,
+    sync_directory,
+)
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 
 logger = logging.getLogger(__name__)
@@ -31,6 +36,12 @@ NUMBER_MIN = 1 << 40  # of an entry under this record; earlier releases count fr
 RETRY_ENTRIES = 256  # between attempts to enter the log into the manifest
 _FIELDS = Struct("<4Q")  # for each file, an entry that it must have; then for each, the highest one that is obsolete
 _CHECK = Struct("<Q")
+
+
+def _unpack(record: bytes) -> list[int]:
+    """Its numbers, or none if it is not intact."""
+    is_intact = record[_FIELDS.size :] == _CHECK.pack(xxh3_64_intdigest(record[: _FIELDS.size]))
+    return list(_FIELDS.unpack_from(record)) if is_intact else []
 
 
 class LogDamaged(Exception):
@@ -56,6 +67,7 @@ class LogEnds:
         :raises ConfigError: a file is inaccessible.
         """
         self._path = os.path.join(directory, name + SUFFIX)
+        self._directory, self._attribute = directory, f"user.sheepdog.{name}{SUFFIX}"
         self._base, self._name = base or directory, name
         self.wanted = wanted
         self.is_torn = False
@@ -63,7 +75,7 @@ class LogEnds:
         self._fd = -1
         self._lock = threading.Lock()
         self._needed, self._obsolete = [0, 0], [0, 0]
-        self._exists = os.path.lexists(self._path)
+        self._exists = may_exist(self._path)
         self._entered = False  # into the manifest, by this run
         self._retry_at = 0
         logs = open_logs(self._base)
@@ -73,7 +85,7 @@ class LogEnds:
         self._lost = self._listed or (logs is None and in_use)
         self.elsewhere: str | None = None
         """The directory in which the last run has left this log, if this one has no file of it."""
-        if listed not in (None, self._place) and not any(os.path.lexists(f"{directory}/{name}{n}") for n in "01"):
+        if listed not in (None, self._place) and not any(may_exist(f"{directory}/{name}{n}") for n in "01"):
             self.elsewhere = listed or self._base
             return
         try:
@@ -82,9 +94,10 @@ class LogEnds:
             if is_inaccessible(error):
                 raise inaccessible(error, self._path) from error
             return
-        if data[_FIELDS.size :] == _CHECK.pack(xxh3_64_intdigest(data[: _FIELDS.size])):
-            numbers = _FIELDS.unpack_from(data)
-            self._needed, self._obsolete, self._lost = list(numbers[:2]), list(numbers[2:]), False
+        if numbers := _unpack(data):
+            with suppress(OSError):
+                numbers = list(map(max, numbers, _unpack(os.getxattr(directory, self._attribute)) or numbers))
+            self._needed, self._obsolete, self._lost = numbers[:2], numbers[2:], False
 
     @property
     def highest(self) -> int:
@@ -108,18 +121,21 @@ class LogEnds:
             at += len(one.entry)
         needed = self._needed[place]
         if needed and needed not in numbers and min(numbers, default=0) < needed:
-            raise LogDamaged(f"{path} lacks acknowledged writes" if os.path.lexists(path) else f"{path} is missing")
+            raise LogDamaged(f"{path} lacks acknowledged writes" if may_exist(path) else f"{path} is missing")
         return not NUMBER_MIN <= max((one.entry.number for one in placed), default=0) <= self._obsolete[place]
 
-    def appended(self, place: int, number: int) -> None:
-        """Records that the file durably has the entry with this number."""
+    def appended(self, place: int, number: int, *, confirms: bool = False) -> None:
+        """Records that the file durably has the entry with this number.
+
+        :param confirms: flushes the record, so that damage to that entry cannot pass for an interrupted append.
+        """
         with self._lock:
             self._needed[place] = number
             begins = not self._entered and number >= self._retry_at and self.wanted()
-            self._store(durable=begins)
+            self._store(durable=begins, confirms=confirms and self.wanted())
             if begins:
                 self._retry_at = number + RETRY_ENTRIES
-                self._list(is_open=os.path.isfile(self._path))
+                self._list(is_open=may_be_file(self._path))
 
     def emptying(self, places: Sequence[int], obsolete: int = 0) -> None:
         """Records that these files are about to lose their entries, which the store has durably.
@@ -156,15 +172,17 @@ class LogEnds:
             self._store(durable=False)
             self._close()
 
-    def _store(self, *, durable: bool) -> None:
+    def _store(self, *, durable: bool, confirms: bool = False) -> None:
         if not (self._exists or self.wanted()):
             return
-        fields = _FIELDS.pack(*self._needed, *self._obsolete)
+        record = _FIELDS.pack(*self._needed, *self._obsolete)
+        record += _CHECK.pack(xxh3_64_intdigest(record))
         try:
+            self._repeat(record, durable=durable)
             if self._fd < 0:
                 self._fd, self._exists = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o660), True
-            os.pwrite(self._fd, fields + _CHECK.pack(xxh3_64_intdigest(fields)), 0)
-            if durable:
+            os.pwrite(self._fd, record, 0)
+            if durable or confirms:
                 os.fdatasync(self._fd)
         except OSError as error:
             logger.debug("cannot write %s: %s", self._path, error.strerror)
@@ -175,6 +193,16 @@ class LogEnds:
                 self._list(is_open=False)
         if durable:
             self._close()
+
+    def _repeat(self, record: bytes, *, durable: bool) -> None:
+        """:raises OSError: the attribute may keep an earlier record."""
+        try:
+            os.setxattr(self._directory, self._attribute, record)
+        except OSError:
+            with suppress(OSError):
+                os.removexattr(self._directory, self._attribute)
+        if durable:
+            sync_directory(self._directory)
 
     def _close(self) -> None:
         if self._fd >= 0:

@@ -20,25 +20,37 @@ from sheepdog.daemon.storage.state_logs import read_log
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
 from sheepdog.file_reads import read_content
+from sheepdog.toolkit.directories import is_file
 from sheepdog.toolkit.file_access import inaccessible, is_inaccessible
 from sheepdog.toolkit.records import read_records
 from sheepdog.toolkit.reserve import Reserve
-from sheepdog.toolkit.state_files import COPIES, read_state_file, write_state_file
+from sheepdog.toolkit.state_files import COPIES, keeps_copies, read_state_file, write_state_file
 
 logger = logging.getLogger(__name__)
 
 MANIFEST, RECOVERY_STATE, METADATA = "manifest", "recovery.state", "metadata"
 ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE = "recovery.active", "recovery.intents", "recovery.removed"
 NOTES = (ACTIVE_FILE, INTENTS_FILE, REMOVED_FILE)  # about changes in flight, so they matter only after a crash
+MARKS_HALF_BYTES = 8 * (1 + (1 << 16))  # of ``ACTIVE_FILE``: a count, and the oids
+TAGGED_MARKS = f"{ACTIVE_FILE}:tagged"  # among the files of ``HostRecord``: no count is 0, unlike in release 1.5
 JOURNAL_PLACE = "journal_place"  # among the logs, but without a record of its end
 
 _changing = threading.Lock()  # both logs of a node share the file
 
 
+def may_be_file(path: str) -> bool:
+    """Whether the file belongs on record. An unreadable one does, or the next start would not miss it."""
+    try:
+        return is_file(path)
+    except OSError:
+        return True
+
+
 def present_files(base: str) -> str:
     """The state files for ``HostRecord.files``. A classic node lists none: other programs may change its directory."""
-    names = (MANIFEST, METADATA, RECOVERY_STATE, *NOTES) if os.path.isdir(os.path.join(base, COPIES)) else ()
-    return " ".join(name for name in names if os.path.isfile(os.path.join(base, name)))
+    names = (MANIFEST, METADATA, RECOVERY_STATE, *NOTES) if keeps_copies(base) else ()
+    present = [name for name in names if may_be_file(os.path.join(base, name))]
+    return " ".join([*present, TAGGED_MARKS] if ACTIVE_FILE in present else present)
 
 
 def _read_json(base: str, name: str) -> object:
@@ -99,9 +111,11 @@ def _has_metadata(base: str) -> bool:
     return any(body for data in read_log(base, METADATA) for body, _ in islice(read_records(data), 1))
 
 
-def _is_lost(path: str) -> bool:
+def _is_lost(path: str, *, is_tagged: bool) -> bool:
     try:
-        return not (os.stat(path).st_size and os.path.isfile(path)) or bool(read_content(path).unreadable)
+        if not (os.stat(path).st_size and is_file(path)) or (content := read_content(path)).unreadable:
+            return True
+        return is_tagged and not all(any(content.data[at : at + 8]) for at in (0, MARKS_HALF_BYTES))
     except OSError as error:
         if is_inaccessible(error):
             raise inaccessible(error, path) from error
@@ -135,7 +149,9 @@ def check_history(storedir: StoreDirectory, host: HostRecord, *, accepted: bool)
         )
         return True
     for name in NOTES if host.ending == CRASHED else ():
-        if name in files and _is_lost(os.path.join(base, name)):
+        if name in files and _is_lost(
+            os.path.join(base, name), is_tagged=name == ACTIVE_FILE and TAGGED_MARKS in files
+        ):
             logger.error("%s/%s is lost after a crash; the node compares its objects with other hosts", base, name)
             return True
     return forgotten

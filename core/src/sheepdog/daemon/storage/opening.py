@@ -8,7 +8,6 @@ then does a new journal or log begin.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -33,10 +32,15 @@ from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
+from sheepdog.model.journal_entry import JournalEntry
 from sheepdog.model.limits import NODE_DISKS_MAX
 from sheepdog.model.node import NodeId, VnodeMode
 from sheepdog.model.stores import CLASSIC_STORES, PACKS_STORE
-from sheepdog.toolkit.directories import remove_path
+from sheepdog.toolkit.directories import (
+    is_directory,
+    may_exist,
+    remove_path,
+)
 from sheepdog.toolkit.filestore.disk import had_packs, has_packs
 
 logger = logging.getLogger(__name__)
@@ -59,13 +63,14 @@ class LocalStores:
         mark: Callable[[Iterable[int]], None] = lambda _: None,
         before_loss: Callable[[str], None] = lambda _: None,
         log_torn: Callable[[], None] = lambda: None,
+        has_marks: bool = True,
     ) -> None:
         """Opens the store of that name as ``first``, and replays the logs into it.
 
         :param disk_config: the config in ``storedir``, or ``None`` before the first format.
         :param started_ns: now, since 1970. Files that another program has changed until now lose their checksums.
         :param mark: durably marks objects whose replicas may differ after a crash (``recovery.records.notes``).
-        :param before_loss: as in ``StoreOptions``, and so is ``log_torn``.
+        :param before_loss: as in ``StoreOptions``, and so are ``log_torn`` and ``has_marks``.
         :raises ConfigError: the disks cannot be used, a log cannot be read, or ``before_loss`` has refused.
         """
         logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
@@ -92,7 +97,7 @@ class LocalStores:
         storedir.config_written = files.config_written
         self._checksums: Checksums | None = None  # of the last engine that has none of its own
         self._has_lost_log = False
-        self._before_loss, self._log_torn = before_loss, log_torn
+        self._before_loss, self._log_torn, self._has_marks = before_loss, log_torn, has_marks
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
@@ -143,7 +148,7 @@ class LocalStores:
     def _refuse_absent_journal(self, config: SheepConfig) -> None:
         """A journal that is only not mounted, or not named on the command line, must not count as lost."""
         directory, former = _journal_directory(config), self._journal_ends.elsewhere
-        if not os.path.isdir(directory):
+        if not is_directory(directory):
             raise ConfigError(f"the journal directory {directory} does not exist")
         if former is not None and left_journal(former):
             raise ConfigError(
@@ -207,7 +212,7 @@ class LocalStores:
         return StoreOptions(
             self._disks, self._direct_io, replacing, self._node, self._reserved_bytes, self._durable,
             checksummed=self._checksummed, saved_checksums=self._checksum_files.decode,
-            before_loss=None if replacing else self._before_loss, log_torn=self._log_torn,
+            before_loss=None if replacing else self._before_loss, log_torn=self._log_torn, has_marks=self._has_marks,
         )  # fmt: skip
 
     def _checksummed(self, engine: ObjectStore) -> LocalStore:
@@ -261,6 +266,21 @@ class LocalStores:
         store.close()
 
 
+def logged_entries(config: SheepConfig) -> list[JournalEntry]:
+    """What the next replay of the base directory's logs would apply, on a thin node whose store is closed.
+
+    :raises ConfigError: a log is inaccessible.
+    :raises LogDamaged: one lacks entries.
+    """
+    base, directory = config.base, _journal_directory(config)
+    small_ends = LogEnds(base, SMALL_WRITES, lambda: not config.nosync)
+    journal_ends = LogEnds(directory, JOURNAL, lambda: True, base, in_use=config.journal is not None)
+    return [
+        *journal_files.read_entries(base, SMALL_WRITES, small_ends),
+        *journal_files.read_entries(directory, JOURNAL, journal_ends),
+    ]
+
+
 def _journal_directory(config: SheepConfig) -> str:
     return config.base if config.journal is None else config.journal.directory or config.base
 
@@ -288,7 +308,7 @@ def start_journal(
     left = left or Left()
     options = config.journal
     directory = _journal_directory(config)
-    if not os.path.isdir(directory):
+    if not is_directory(directory):
         raise ConfigError(f"the journal directory {directory} does not exist")
     if left_journal(directory):
         journal_files.refuse_if_used(directory)
@@ -307,7 +327,7 @@ def start_journal(
             ends.emptying((0, 1))
         if leaving is not None:
             leaving(left)
-        for path in filter(os.path.exists, file_paths(directory)):
+        for path in filter(may_exist, file_paths(directory)):
             logger.warning("removing %s, left by an earlier run with a journal", path)
         journal_files.remove_replayed(directory, JOURNAL, left)
         if ends is not None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from pathlib import Path
 
+from sheepdog.toolkit.directories import names_in
 from sheepdog.toolkit.filestore.disk import PACKS, PACKS_LOG
 from sheepdog.toolkit.filestore.io import SECTOR_BYTES
 
@@ -25,9 +25,10 @@ def reserved_bytes(base: str, disk: str) -> int:
         with suppress(FileNotFoundError):
             total += os.stat(f"{disk}/{PACKS}/{PACKS_LOG}").st_blocks * SECTOR_BYTES
         for pattern in PATTERNS:
-            for path in Path(base).glob(pattern):
+            directory, pattern_in = os.path.split(os.path.join(base, pattern))
+            for name in names_in(directory, pattern_in):
                 with suppress(FileNotFoundError):
-                    status = path.stat()
+                    status = os.stat(os.path.join(directory, name))
                     if status.st_dev == device:
                         total += status.st_blocks * SECTOR_BYTES
     return total

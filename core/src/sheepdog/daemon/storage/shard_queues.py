@@ -42,6 +42,8 @@ class ShardObservers(NamedTuple):
     """Whether the shard is corrupt, and another node may still replace it."""
     suspects: Callable[[Collection[ShardKey]], set[ShardKey]] = lambda _: set()
     """Those of the live shards that are known to be damaged, or that known damage may include. Reads nothing."""
+    unverified: Callable[[ShardKey], bool] = lambda _: False
+    """Is called when a read has met a block without a checksum, and returns whether the read must fail for now."""
     removed: Callable[[ShardKey], None] = lambda _: None
     """Is called before a shard is removed."""
     replaced: Callable[[], None] = lambda: None

@@ -1,9 +1,10 @@
 """The local store as the data path sees it: reads and changes of shards, with callbacks and group commit.
 
 Work that needs no wait for a disk runs inline on the event loop: all but the largest reads that ``try_read_into``
-answers, and writes of up to ``INLINE_BYTES_MAX``. The rest runs on worker threads, in order for each shard
-(``shard_queues``). A small durable write takes effect in memory at once, and then shares a flush with all that arrive
-in time (``group_commits``). Logged changes of erasure-coded shards share an append to the log (``coded_batches``).
+answers, and writes of up to ``INLINE_BYTES_MAX``. Small reads that the store can locate go through io_uring
+(``runtime.ring``). The rest runs on worker threads, in order for each shard (``shard_queues``). A small durable
+write takes effect in memory at once, and then shares a flush with all that arrive in time (``group_commits``). Logged
+changes of erasure-coded shards share an append to the log (``coded_batches``).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from sheepdog.daemon.storage.shard_queues import ShardObservers, ShardQueues
 from sheepdog.daemon.storage.undo_memory import CodedChange
 from sheepdog.daemon.storage.waves import Waves
 from sheepdog.errors import RequestError, SheepdogError, StoreError
+from sheepdog.file_reads import BLOCK_BYTES
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.block_sums import packed_sums_of
@@ -94,7 +96,11 @@ class Shards(ShardQueues):
         self.gate: Callable[[ShardKey], bool] | None = None
         """Recovery closes this gate while some shards may have missed changes. It says which ones those are."""
         self.withholds: Callable[[ShardKey], bool] | None = None
-        """As ``gate``, for unproven replicas. Those may be changed, but nothing may depend on their content."""
+        """As ``gate``, for unproven and disputed replicas. Those may be changed, but nothing may depend on them."""
+        self.compared: set[ShardKey] = set()
+        """The shards that are served although they lack checksums, because other nodes could not supply those."""
+        self.is_unproven = False
+        """A write log was torn, so that a replica may lack a write whatever its checksums say."""
         self.rolled_back: set[int] = set()
         """The objects with a rollback since the last clean epoch. Their shards may have been live only for that."""
 
@@ -138,10 +144,12 @@ class Shards(ShardQueues):
             done(Result.NETWORK_ERROR, None)
             return
         ring, locate = self._ring, self.store.locate
-        if length <= SMALL_READ_BYTES_MAX and ring and locate and (located := locate(key, offset, length)):
-            parts, data, sums = located
-            if ring.read(parts, partial(self._verify, key, offset, data, sums, done)):
-                return
+        if length <= SMALL_READ_BYTES_MAX and ring and locate:
+            skipped = offset % BLOCK_BYTES  # only whole blocks can be verified
+            if located := locate(key, offset - skipped, skipped + length + -(offset + length) % BLOCK_BYTES):
+                parts, data, sums = located
+                if ring.read(parts, partial(self._verify, key, offset, length, data, sums, done)):
+                    return
         waits = self.store.checksummed is not None
         threaded = length >= (WAITING_READ_BYTES_MIN if waits else THREAD_READ_BYTES_MIN)
         if not threaded or key.index != REPLICA or not is_data(key.oid):
@@ -149,7 +157,7 @@ class Shards(ShardQueues):
             return
         buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
         if waits:
-            self.submit(partial(self._read_waiting, key, offset, buffer), done)
+            self._read_on_thread(key, offset, buffer, done)
             return
 
         def tried(result: int, count: int | None) -> None:
@@ -160,19 +168,28 @@ class Shards(ShardQueues):
 
         self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
-    def _verify(self, key: ShardKey, offset: int, data: bytearray, sums: bytearray, done: Done, complete: bool) -> None:
+    def inspect(self, key: ShardKey, offset: int, length: int, done: Done) -> None:
+        """As ``read``, for a program that compares the shards itself. It also gets blocks without checksums."""
+        if self.store.checksummed is None or (self.withholds is not None and self.withholds(key)):
+            self.read(key, offset, length, done)
+        elif not self._gated(key, done):
+            self._read_on_thread(key, offset, new_buffer(length), done, as_stored=True)
+
+    def _verify(
+        self, key: ShardKey, offset: int, length: int, data: bytearray, sums: bytearray, done: Done, complete: bool
+    ) -> None:
         """Ends a read that the store has located. After any doubt the store repeats it, and reports what is wrong."""
         if self.gate is not None and self._gated(key, done):
             return
         if complete and packed_sums_of(data) == sums:
-            done(0, data)
+            done(0, data if len(data) == length else data[offset % BLOCK_BYTES :][:length])
         else:
-            self._read(key, offset, new_buffer(len(data)), done, True)
+            self._read(key, offset, new_buffer(length), done, True)
 
     def _read(
         self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, fetched: bool = False
     ) -> None:
-        """Reads inline if the bytes are cached, and otherwise through io_uring or a worker thread.
+        """Reads inline if the store can answer at once, and otherwise through io_uring or a worker thread.
 
         :param fetched: the read has waited for io_uring.
         """
@@ -191,18 +208,34 @@ class Shards(ShardQueues):
             return
         if not fetched and length <= SMALL_READ_BYTES_MAX and self._prefetch(key, offset, buffer, done):
             return
-        self.submit(partial(self._read_waiting, key, offset, buffer), done)
+        self._read_on_thread(key, offset, buffer, done)
 
-    def _read_waiting(self, key: ShardKey, offset: int, buffer: bytearray | memoryview) -> Buffer:
-        """Runs on a worker thread."""
-        view = memoryview(buffer)
-        count = self.store.read_into(key, view, offset_bytes=offset)
+    def _read_on_thread(
+        self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done, as_stored: bool = False
+    ) -> None:
+        as_stored = as_stored or key in self.compared  # a later comparison may replace the bytes that are read now
+
+        def ended(result: int, is_verified: bool | None) -> None:
+            if self.gate is not None and self._gated(key, done):
+                return
+            if not (result or is_verified or as_stored) and self._observers.unverified(key):
+                result = Result.NETWORK_ERROR
+            done(result, None if result else buffer)
+
+        self.submit(partial(self._read_waiting, key, offset, memoryview(buffer)), ended)
+
+    def _read_waiting(self, key: ShardKey, offset: int, view: memoryview) -> bool:
+        """Runs on a worker thread. False means that a store with its own checksums has lacked one."""
+        if (own := self.store.checksummed) is None:
+            count, is_verified = self.store.read_into(key, view, offset_bytes=offset), True
+        else:
+            count, is_verified = own.read_verified(key, view, offset_bytes=offset)
         if count < len(view):
             view[count:] = bytes(len(view) - count)
-        return buffer
+        return is_verified
 
     def _prefetch(self, key: ShardKey, offset: int, buffer: bytearray | memoryview, done: Done) -> bool:
-        """Lets io_uring load the bytes into the page cache, and then reads them as any cached ones.
+        """Lets io_uring load the bytes of a classic store into the page cache, and then reads them as cached ones.
 
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """

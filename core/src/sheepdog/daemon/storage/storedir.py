@@ -32,25 +32,34 @@ from sheepdog.model.clusterinfo import (
 )
 from sheepdog.model.epochs import EpochRecord, epoch_file_name, parse_epoch_file_name
 from sheepdog.model.node import NodeId, VnodeMode
-from sheepdog.toolkit.directories import open_or_replace, remove_path, sync_directory
+from sheepdog.toolkit.directories import (
+    is_directory,
+    names_in,
+    open_or_replace,
+    remove_path,
+    sync_directory,
+)
 from sheepdog.toolkit.file_access import check_access, inaccessible, is_inaccessible
 from sheepdog.toolkit.reserve import Reserve
 from sheepdog.toolkit.state_files import (
     COPIES,
     PARSERS,
     TEMPORARY,
+    keeps_copies,
     protect,
     read_state_file,
     remove_copy,
     write_state_file,
 )
+from sheepdog.toolkit.state_files import is_base as is_base
 
 logger = logging.getLogger(__name__)
 
 _METADATA = "metadata"
 DIRECTORY_MODE = 0o770
 FILE_MODE = 0o660
-OWN_DIRECTORIES = ("epoch", "copies", "sums", "raft")  # in a base directory
+ABSENT_DIRECTORY = "absent"
+OWN_DIRECTORIES = ("epoch", "copies", "sums", "raft", ABSENT_DIRECTORY)  # in a base directory
 DEFAULT_PATH = "/tmp"
 
 NO_DISK = "There isn't any available disk!"
@@ -96,16 +105,13 @@ def create_directory(path: str) -> None:
     :raises ConfigError: anything else is missing or in the way.
     """
     try:
-        os.mkdir(path, DIRECTORY_MODE)
+        try:
+            os.mkdir(path, DIRECTORY_MODE)
+        except FileExistsError:
+            if not is_directory(path):
+                raise
     except OSError as error:
-        if error.errno == errno.EEXIST and os.path.isdir(path):
-            return
         raise ConfigError(f"cannot create the directory {path} ({os.strerror(error.errno or 0)})") from error
-
-
-def is_base(path: str) -> bool:
-    """Whether the directory is the base of some sheep, which means that it has a config and epochs."""
-    return os.path.exists(os.path.join(path, "config")) and os.path.exists(os.path.join(path, "epoch"))
 
 
 def contains(directory: str, path: str) -> bool:
@@ -211,11 +217,10 @@ class StoreDirectory:
         check_access((os.path.join(self.base, name) for name in names), os.O_RDONLY)
         for name in ("epoch", "obj"):
             create_directory(os.path.join(self.base, name))
-        for directory in filter(os.path.isdir, (self.base, self._epochs, os.path.join(self.base, COPIES))):
-            for name in os.listdir(directory):
-                if name.endswith(TEMPORARY):
-                    with suppress(OSError):
-                        os.unlink(os.path.join(directory, name))
+        for directory in (self.base, self._epochs, os.path.join(self.base, COPIES)):
+            with suppress(OSError):  # leftovers do no harm
+                for name in names_in(directory, f"*{TEMPORARY}"):
+                    os.unlink(os.path.join(directory, name))
         self.reserve.fill()
         with suppress(ConfigError):
             if (config := self.read_config()) is not None:
@@ -245,7 +250,7 @@ class StoreDirectory:
         """Replaces the config file."""
         with self._config_lock:
             thin = bool(config.flags & ClusterFlag.THIN)
-            if thin != os.path.isdir(os.path.join(self.base, COPIES)):
+            if thin != keeps_copies(self.base):
                 self._protect(thin=thin)
             self._write(_CONFIG, config.pack())
             self.config_written()

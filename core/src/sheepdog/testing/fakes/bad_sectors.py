@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from sheepdog import file_reads
+from sheepdog.daemon.runtime.ring import Ring
 from sheepdog.file_reads import BLOCK_BYTES
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore.open_files import IN_C, native
@@ -31,7 +32,8 @@ class BadSectors:
         monkeypatch.setattr(os, "preadv", self._read_into)
         monkeypatch.setattr(os, "pwrite", self._write)
         monkeypatch.setattr(file_reads, "PAUSES_S", (0,) * len(file_reads.PAUSES_S))
-        for name in ("is_named", "read_cached", "read_parts", "write_cached", "write_parts") if IN_C else ():
+        monkeypatch.setattr(Ring, "read", lambda *_: False)
+        for name in ("read_cached", "read_parts", "write_cached", "write_parts") if IN_C else ():
             monkeypatch.setattr(native, name, lambda *_: False)  # the callers then use the functions above
 
     def __len__(self) -> int:

@@ -127,9 +127,11 @@ class ChecksumChecks:
 
         assert (get(checked, KEY), checked.known(KEY), checked.summary(KEY)) == (DATA, False, 0)
         assert not checked.vouched(KEY, offset_bytes=0, length_bytes=SIZE)
+        assert checked.read_verified(KEY, buffer := memoryview(bytearray(SIZE)), offset_bytes=0) == (SIZE, False)
         assert list(checked.unknown_keys()) == [KEY] and list(checked.read_batch([KEY], SIZE)) == [None]
         assert checked.accept(KEY, hashlib.sha1(DATA).digest())
         assert checked.summary(KEY) == _summary(DATA) and not list(checked.unknown_keys())
+        assert checked.read_verified(KEY, buffer, offset_bytes=0) == (SIZE, True) and buffer == DATA
 
     def test_batches(self, checked: ChecksummedStore, store_factory: StoreFactory, options: StoreOptions) -> None:
         """The new shards are durable, and only the verified one has checksums. A large shard is not read."""

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from sheepdog.testing.processes import boot_image
 from sheepdog.testing.processes.boot_image import NoBootImage
+from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.virtual_machine import MachineFailure, find_qemu
 
 HOST = "10.0.2.2"  # of QEMU's user-mode network
@@ -236,6 +237,8 @@ class LinuxGuest:
         """Gives the running guest a second disk, which it notices shortly afterwards. A boot begins without it."""
         self._plugs += 1
         name = f"disk{self._plugs}"
+        # QEMU keeps the image of a pulled disk locked until the guest has released the slot.
+        wait_until(lambda: b"plugged-" not in self._tell_qemu("info block"), "a free slot", timeout_s=ANSWER_S)
         self._tell_qemu(f"drive_add 0 if=none,id={name},file={image},format=raw,cache=unsafe")
         self._tell_qemu(f"device_add virtio-blk-pci,drive={name},id=plugged-{name}")
 
@@ -243,7 +246,7 @@ class LinuxGuest:
         """Takes that disk away, whether or not it is mounted."""
         self._tell_qemu(f"device_del plugged-disk{self._plugs}")
 
-    def _tell_qemu(self, command: str) -> None:
+    def _tell_qemu(self, command: str) -> bytes:
         assert self._monitor is not None, "the guest runs"
         self._monitor.sendall(f"{command}\n".encode())
         # The monitor echoes each key, and stops when that is not read.
@@ -252,6 +255,7 @@ class LinuxGuest:
             if not (data := self._monitor.recv(1 << 16)):
                 raise MachineFailure(f"QEMU has ended during {command}:\n{self.console()[-6000:]}")
             echo += data
+        return echo
 
     def attempt(self, script: str) -> tuple[int, str]:
         """Runs a script with ``sh -e``, and returns its exit code and its output."""

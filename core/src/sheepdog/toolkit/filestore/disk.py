@@ -22,6 +22,7 @@ from sheepdog.contracts.store import REPLICA, DiskInfo, ShardKey, Usage
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import DiskRing
+from sheepdog.toolkit.directories import is_directory, path_exists
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore import io
 
@@ -100,7 +101,7 @@ class Disk:
         self._reserved_bytes = reserved_bytes
         self._layout = layout
         try:
-            if not os.path.isdir(path):
+            if not is_directory(path):
                 os.mkdir(path, DIRECTORY_MODE)
         except OSError as error:
             raise StoreError(f"cannot create the directory {path} ({error.strerror})") from error
@@ -165,6 +166,16 @@ class Disk:
         if error.errno in BUSY:
             return StoreBusy(f"{what} on {self.path}: {error.strerror}")
         return StoreDeviceError(f"disk {self.path} failed: {what}: {error.strerror}", path=self.path)
+
+    def has(self, path: str) -> bool:
+        """Whether this file or directory of the disk exists.
+
+        :raises StoreError: the disk cannot tell.
+        """
+        try:
+            return path_exists(path)
+        except OSError as error:
+            raise self.trouble(error, f"looking up {path}") from error
 
     # ---- weight and usage
 
@@ -317,8 +328,16 @@ class Disk:
 
 
 def has_packs(path: str) -> bool:
-    """Whether the disk has packs, which only their store plugin can read."""
-    return os.path.isdir(os.path.join(path, PACKS))
+    """Whether the disk has packs, which only their store plugin can read.
+
+    An unreadable ``packs`` counts, so that the store reports it and does not take the disk for an empty one.
+    """
+    try:
+        return is_directory(os.path.join(path, PACKS))
+    except OSError:
+        with suppress(OSError):
+            return PACKS in os.listdir(path)
+        return False  # no store can open this disk
 
 
 def had_packs(path: str) -> bool:
@@ -436,7 +455,7 @@ class Paths(dict[ShardKey, str]):
             for key in disk.live():
                 (doubles if key in seen else seen).add(key)
         for key in sorted(doubles):
-            places = [path for path in (self.on(disk, key) for disk in self.disks_for(key)) if os.path.exists(path)]
+            places = [path for path in (self.on(disk, key) for disk in self.disks_for(key)) if path_exists(path)]
             newest = max(places, key=lambda path: os.stat(path).st_mtime_ns)  # the first one in a tie
             for path in places:
                 if path != newest:

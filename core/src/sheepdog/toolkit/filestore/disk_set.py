@@ -19,6 +19,7 @@ from sheepdog.toolkit.filestore.disk import (
     refuse_another_layout,
     without_slashes,
 )
+from sheepdog.toolkit.state_files import is_base
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class DiskSet:
                 raise StoreError(f"duplicate path {path}")
             if any(inside(real, other) for other in others):
                 raise StoreError(f"{path} contains, or lies in, another disk")
-            if os.path.exists(f"{path}/config") and os.path.exists(f"{path}/epoch"):
+            if is_base(path):
                 raise StoreError(f"{path} is meta-store, abort")
             self.paths = self._paths_of((*self.paths.disks, self._open(path, empty=True)))
 

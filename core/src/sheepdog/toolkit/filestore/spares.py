@@ -28,6 +28,7 @@ from dataclasses import dataclass
 
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.errors import StoreBusy
+from sheepdog.toolkit.directories import path_exists
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.digest import forget_digest
@@ -213,7 +214,7 @@ class Spares:
     def _free_name(self, disk: Disk) -> str:
         while True:
             path = f"{disk.path}/{STALE}/{SPARE}{next(self._serial):x}{TEMPORARY}"
-            if not os.path.lexists(path):
+            if not path_exists(path, follow_symlinks=False):
                 return path
 
     def _can_exchange(self, disk: Disk) -> bool:
@@ -264,7 +265,7 @@ class Spares:
             return True
         with self._lock:
             spare = self._kept.get((key, old))
-        if spare is None or not os.path.exists(spare.path):
+        if spare is None or not path_exists(spare.path):
             return False
         _exchange(spare.path, path)
         with self._lock:

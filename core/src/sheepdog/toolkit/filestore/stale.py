@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import ObjectNotFound
+from sheepdog.toolkit.directories import is_directory, path_exists
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.disk import STALE, Disk, Paths, file_name
 
@@ -33,7 +34,7 @@ def retire(paths: Paths, key: ShardKey, epoch: int, renamed: Callable[[Iterable[
                 try:
                     os.rename(live, stale)
                 except FileNotFoundError:
-                    if not os.path.exists(live):
+                    if not path_exists(live):
                         continue
                     disk.make_directories()  # the stale area was missing
                     os.rename(live, stale)
@@ -61,11 +62,11 @@ def revive(paths: Paths, key: ShardKey, epoch: int) -> None:
     :raises ObjectNotFound: there is no such version.
     """
     source, disk = _place(paths, key, epoch)
-    if any(os.path.exists(paths.on(place, key)) for place in paths.disks):
+    if any(place.has(paths.on(place, key)) for place in paths.disks):
         return
     live = paths.on(disk, key)
     try:
-        if not os.path.isdir(os.path.dirname(live)):
+        if not is_directory(os.path.dirname(live)):
             disk.make_directories()
         with suppress(FileExistsError):
             os.link(source, live)
@@ -91,7 +92,7 @@ def use(paths: Paths, key: ShardKey, epoch: int, action: Callable[[str], T]) -> 
 def _place(paths: Paths, key: ShardKey, epoch: int) -> tuple[str, Disk]:
     for disk in paths.disks_for(key):
         path = _path(disk, key, epoch)
-        if os.path.exists(path):
+        if disk.has(path):
             return path, disk
     for disk in paths.disks:
         disk.check()

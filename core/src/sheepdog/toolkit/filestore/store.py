@@ -28,6 +28,7 @@ from sheepdog.errors import ObjectNotFound, StoreBusy, StoreDeviceError, StoreEr
 from sheepdog.model.ids import SPARSE_BITS, is_data, is_sparse
 from sheepdog.model.ordering import in_order
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.directories import path_exists
 from sheepdog.toolkit.filestore import io, stale
 from sheepdog.toolkit.filestore.digest import digest_file
 from sheepdog.toolkit.filestore.direct import DirectFiles
@@ -288,7 +289,7 @@ class FileStore(DirectFiles):
             try:
                 result = exchange(path)
             except FileNotFoundError:
-                if os.path.exists(path):
+                if self._paths.disk_of(key).has(path):
                     raise StoreBusy(f"{file_name(key)}: its other content was removed") from None
                 self._check_all(self._paths)
                 raise self._missing(key) from None
@@ -312,7 +313,7 @@ class FileStore(DirectFiles):
     def finish_exchanges(self, exchanges: Sequence[Staged], kept: Iterable[tuple[ShardKey, int]]) -> list[ShardKey]:
         def live(key: ShardKey) -> str | None:
             places = (self._paths.on(disk, key) for disk in self._paths.disks_for(key))
-            return next(filter(os.path.exists, places), None)
+            return next(filter(path_exists, places), None)
 
         try:
             touched = self._spares.finish(exchanges, kept, live)
@@ -596,11 +597,11 @@ class FileStore(DirectFiles):
         home, *others = paths.disks_for(key)
         target = paths[key]
         home.check()
-        if os.path.exists(target):  # another reader has moved it meanwhile
+        if home.has(target):  # another reader has moved it meanwhile
             return target, home
         for disk in others:
             source = paths.on(disk, key)
-            if not os.path.exists(source):
+            if not disk.has(source):
                 disk.check()
                 continue
             try:

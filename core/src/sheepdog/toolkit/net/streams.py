@@ -39,12 +39,12 @@ ACCEPT_RETRY_S = 0.1  # after a failed accept, usually for lack of file descript
 NEARBY_US = 2000  # the longest round trip within a site
 
 
-_HEARD = Struct("=II")  # in Linux's tcp_info: milliseconds since the last data and the last acknowledgement
-_HEARD_AT = 52
+# In Linux's tcp_info: the state, and the milliseconds since data was sent, data came, and an acknowledgement came.
+_HEARD = Struct("=B43xI4xII")
 _ROUND_TRIP = Struct("=I")  # also there: the smoothed round trip in microseconds, at first that of the handshake
 _ROUND_TRIP_AT = 68
 _NAME_BYTES = 16  # of a congestion control algorithm
-_TCP_CLOSE = 7  # the state, in its first byte
+_TCP_CLOSE, _TCP_CLOSE_WAIT = 7, 8  # states; in the second one, the peer has closed its side
 
 
 def split_address(address: Address) -> tuple[str, int, str | None]:
@@ -118,7 +118,7 @@ def _avoid_bbr_nearby(sock: Socket) -> None:
 def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
     """As ``Channel.is_there``, of a connection that ``tune_socket`` has seen, or of a Unix socket.
 
-    :param reset: is called if the connection has been reset, or has timed out.
+    :param reset: is called if the connection has been reset, has timed out, or is idle after the peer has closed it.
     """
     try:
         if sock.family == socket.AF_UNIX:
@@ -126,11 +126,13 @@ def is_there(sock: Socket, reset: Callable[[], None] = lambda: None) -> bool:
             if has_hung_up := bool(poll.poll(0)):
                 reset()
             return not has_hung_up
-        state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HEARD_AT + _HEARD.size)
-        if state[0] == _TCP_CLOSE:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _HEARD.size)
+        state, sent_ms, received_ms, acknowledged_ms = _HEARD.unpack_from(info)
+        # The host of a killed program still answers probes. Only data makes it reset the connection.
+        if state == _TCP_CLOSE or (state == _TCP_CLOSE_WAIT and min(sent_ms, received_ms) >= HEARD_MS):
             reset()  # a paused channel would not notice
             return False
-        if min(_HEARD.unpack_from(state, _HEARD_AT)) < HEARD_MS:
+        if min(received_ms, acknowledged_ms) < HEARD_MS:
             return True
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # idle for over 1 s, so this probes at once
     except (OSError, ValueError):

@@ -53,7 +53,13 @@ from sheepdog.daemon.compat.object_store.checksum_names import (
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit import linux
-from sheepdog.toolkit.directories import remove_path, replace_file, sync_directory
+from sheepdog.toolkit.directories import (
+    may_exist,
+    path_exists,
+    remove_path,
+    replace_file,
+    sync_directory,
+)
 from sheepdog.toolkit.file_access import is_full
 from sheepdog.toolkit.reserve import Reserve
 
@@ -116,7 +122,7 @@ class ChecksumFiles:
         self._failing = False
         self.unreadable: set[ShardKey] = set()
         """The live shards whose file could not be read. It may be readable later, so a change has to drop it."""
-        self.was_removed = not os.path.lexists(self._root)
+        self.was_removed = not may_exist(self._root)
         """The directory did not exist. An operator removes it to make the node trust whatever is on its disks."""
         try:
             os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
@@ -219,8 +225,7 @@ class ChecksumFiles:
         self._write_state()
         for name in os.listdir(self._root):
             path = os.path.join(self._root, name)
-            if os.path.isdir(path):
-                shutil.rmtree(path, ignore_errors=True)
+            shutil.rmtree(path, ignore_errors=True)  # it leaves a file alone
         os.makedirs(os.path.join(self._root, STALE_DIRECTORY), 0o770, exist_ok=True)
 
     # ---- one shard
@@ -320,7 +325,7 @@ class ChecksumFiles:
                 self.drop(key, source)
                 self.drop(key, target)
             except FileNotFoundError:
-                if not os.path.exists(old):
+                if not path_exists(old):
                     self.drop(key, target)
                     return
                 os.makedirs(os.path.dirname(new), 0o770, exist_ok=True)

@@ -26,6 +26,7 @@ from sheepdog.daemon.storage.storedir import StoreDirectory, parse_path
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_of_flags
 from sheepdog.model.stores import PACKS_MISSING
+from sheepdog.toolkit.directories import may_exist
 from sheepdog.toolkit.filestore.disk import LABEL_FILE, PACKS, has_packs, parse_file_name
 from sheepdog.toolkit.state_files import PARSERS, fault_of
 
@@ -56,11 +57,13 @@ class StoppedNode:
         self._records: Mapping[str, DiskRecord] = {}
         named = path.disks if path.listed else ()
         for directory in (base, *named):
-            if not os.access(directory, os.R_OK | os.X_OK) or not os.path.isdir(directory):
-                raise ConfigError(f"{directory} is not a directory that you can read")
+            try:
+                os.close(os.open(f"{directory}/.", os.O_RDONLY | os.O_DIRECTORY))
+            except OSError as error:
+                raise ConfigError(f"{directory} is not a directory that you can read: {error.strerror}") from error
         journals = [one for one in named if left_journal(one)]
         named = tuple(one for one in named if one not in journals or _is_disk(one))
-        if any(os.path.lexists(f"{base}/{name}") for name in ("config", "epoch")):
+        if any(may_exist(f"{base}/{name}") for name in ("config", "epoch")):
             self._refuse_if_running()
             self._read_base()
             self.disks = named or self._recorded_disks()
@@ -127,7 +130,7 @@ class StoppedNode:
         for path, disk in self._records.items():
             if not disk.out and _label(path).id == disk.id and disk.id not in (_label(one).id for one in disks):
                 disks.append(path)
-        return tuple(filter(os.path.isdir, disks))
+        return tuple(filter(may_exist, disks))
 
     def _compare_disks(self) -> None:
         """Checks the labels as the node's start does: each must have the recorded generation or the next one."""
@@ -203,8 +206,8 @@ class StoppedNode:
                 return recorded
             raise LogDamaged(f"{base} lacks the writes of its journal, which was in {recorded}; {advice}")
         # Release 1.3 has no manifest. With a journal, it leaves the record of the small-write log without that log.
-        may_have = os.path.exists(f"{base}/{SMALL_WRITES}{SUFFIX}") and not left_journal(base, SMALL_WRITES)
-        if self.has_crashed and may_have and not os.path.exists(f"{base}/{MANIFEST}"):
+        may_have = may_exist(f"{base}/{SMALL_WRITES}{SUFFIX}") and not left_journal(base, SMALL_WRITES)
+        if self.has_crashed and may_have and not may_exist(f"{base}/{MANIFEST}"):
             raise LogDamaged(f"{base} has no write log; if the node had a journal elsewhere, {advice}")
         return base
 
@@ -243,7 +246,7 @@ def _sums(data: bytearray) -> Iterator[int]:
 
 
 def _is_disk(path: str) -> bool:
-    return any(os.path.exists(f"{path}/{name}") for name in (PACKS, LABEL_FILE, ".stale"))
+    return any(may_exist(f"{path}/{name}") for name in (PACKS, LABEL_FILE, ".stale"))
 
 
 def _label(path: str) -> Label:

@@ -17,8 +17,8 @@ from sheepdog.errors import ObjectNotFound
 class Overlay:
     """A store over the node's shards. It keeps the contract of ``ObjectStore``, except that nothing is durable."""
 
-    log = None
-    """As in ``LocalStore``: a rollback is not logged."""
+    log = checksummed = None
+    """As in ``LocalStore``: a rollback is not logged, and frees no space."""
 
     def __init__(self) -> None:
         self.versions: dict[ShardKey, list[ShardVersion]] = {}
