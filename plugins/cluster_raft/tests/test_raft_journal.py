@@ -6,6 +6,7 @@ import errno
 import itertools
 import os
 import resource
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -17,6 +18,7 @@ from sheepdog_cluster_raft.journal import (
     DurableJournal,
     JournalDamaged,
     Latest,
+    lacks_entries,
     pack_snapshot,
     stored_voters,
     without_padding,
@@ -291,6 +293,24 @@ def test_an_unusable_spare_is_replaced(tmp_path):
     journal.deleteEntriesTo(0)
 
     assert journal.sync() and entries(opened(tmp_path)) == [1, 2, 3, 4, 5, 6]
+
+
+def test_an_older_copy_of_the_whole_directory(tmp_path):
+    """Its log agrees with its file ``latest``, but the voter has acknowledged more since."""
+    directory, voters = tmp_path / "raft", Voters(0, (ME, "10.0.0.2:4", "10.0.0.3:4"))
+    directory.mkdir()
+    journal = DurableJournal(directory, ME, voters.addresses)
+    for index in (1, 2):
+        shutil.copytree(directory, tmp_path / f"before {index}")
+        journal.add(b"command", index, 1)
+        assert journal.sync() and Latest(voters, (1, index)).write(str(directory), ME)
+    journal.close()
+    assert not lacks_entries(str(directory), ME)
+
+    shutil.rmtree(directory)
+    (tmp_path / "before 2").rename(directory)
+
+    assert lacks_entries(str(directory), ME)
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 0), lambda path: path.write_text("junk")])

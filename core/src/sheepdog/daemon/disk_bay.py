@@ -9,13 +9,12 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
 from sheepdog import plugins
 from sheepdog.contracts.store import ObjectStore, StoreOptions
-from sheepdog.contracts.store_interfaces import SelfChecking
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log
 from sheepdog.daemon.recovery.records.notes import Notes
@@ -26,10 +25,9 @@ from sheepdog.daemon.storage.disk_checks import NO_ANSWER, Attempt, DiskChecks, 
 from sheepdog.daemon.storage.disk_classes import record_class
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_labels import Label, read_label
-from sheepdog.daemon.storage.disk_survey import Survey, compare
+from sheepdog.daemon.storage.disk_survey import Survey, compare, is_accepted
 from sheepdog.daemon.storage.identity_files import DiskRecord
 from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import SMALL_WRITES, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory, is_base
@@ -135,6 +133,7 @@ class DiskBay:
             return LocalStores(
                 config, storedir, storedir.read_config(), self._store_name(), self._me, now_ns, open_plugin, mark,
                 partial(check_lost_writes, storedir, accepted=found.accepted), partial(note_torn_log, self._notes),
+                bool(self._notes.recall()),
             )  # fmt: skip
         except Exception:
             for engine in engines[-1:]:
@@ -188,27 +187,23 @@ class DiskBay:
             return not self._troubles({path: disk}, {}, writes=True) and read_label(path) in labels
         return False
 
-    @property
-    def has_logged_writes(self) -> bool:
-        """Whether a log in the base directory may have writes that the disks lack."""
-        return self.config.journal is not None or left_journal(self.config.base, SMALL_WRITES)
+    def open_alone(self, path: str, disk: DiskRecord) -> ObjectStore:
+        """Opens an engine on a disk that is not in use. The caller closes it.
 
-    def mark_stale(self, path: str, disk: DiskRecord) -> None:
-        """Marks all shards of a disk that is not in use as stale versions of the last epoch in which it was.
-
-        :raises SheepdogError: some may still be live.
+        :raises SheepdogError: it is not open.
         """
-        drop_cache(path)
         name = self._store_name()
-        name = PACKS_STORE if name in CLASSIC_STORES else name
+        options = StoreOptions(
+            (path,),
+            before_loss=partial(check_lost_writes, self.storedir, accepted=is_accepted(self.config.base)),
+            log_torn=partial(note_torn_log, self._notes),
+        )
         with ExitStack() as stack:
             with _same_disks({path: disk}):
-                engine = stack.enter_context(closing(plugins.make_object_store(name, StoreOptions((path,)))))
-            if isinstance(engine, SelfChecking) and engine.integrity.is_outdated:
-                raise StoreError("its write log is damaged")
-            for key in list(engine.keys()):
-                engine.retire(key, disk.valid_until)
-            engine.sync_stale()
+                engine = plugins.make_object_store(PACKS_STORE if name in CLASSIC_STORES else name, options)
+                stack.callback(engine.close)
+            stack.pop_all()
+        return engine
 
     def erase(self, path: str, disk_class: str | None, in_use: Iterable[str]) -> None:
         """Makes the directory an empty disk without a label, after the checks that a store makes for a new disk.

@@ -4,8 +4,8 @@ For its data, such a node is a host that is away. When a disk fails, hangs or is
 store as a crash would, and joins again as a drained node without space. It stays a gateway and a voter. When all disks
 are there, it opens the store, and joins as a host does after a reboot. So recovery needs no rules of its own for this.
 
-The node gives up waiting for some disks when the grace period is over, or when the cluster needs the others. If such a
-disk comes back later, all its shards count as stale.
+The node continues without some disks when the grace period is over, or when the cluster needs the others. Such a disk
+is *absent* until it is back or the operator gives it up, and recovery waits for what only that disk may have.
 """
 
 from __future__ import annotations
@@ -17,40 +17,45 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import anyio
+from anyio.abc import TaskGroup
 
 from sheepdog.contracts.services import Clock
-from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.cluster.coverage import find_gap, redundancies
+from sheepdog.daemon.cluster.directory_check import apply_trust
 from sheepdog.daemon.cluster.disk_list import with_disks
-from sheepdog.daemon.cluster.host_reports import HostReports
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.disk_bay import DiskBay, blamed
-from sheepdog.daemon.identity import Identity
-from sheepdog.daemon.lost_writes import report_losses
+from sheepdog.daemon.lost_writes import losses_of
 from sheepdog.daemon.objects.data_path import DataPath
+from sheepdog.daemon.recovery.disk_return import DiskReturn
+from sheepdog.daemon.recovery.records.notes import Absence
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.absent_store import StoreAbsent
 from sheepdog.daemon.storage.backend import LocalBackend
-from sheepdog.daemon.storage.disk_checks import Attempt, place_of
-from sheepdog.daemon.storage.disk_classes import recorded_class
+from sheepdog.daemon.storage.disk_checks import NO_ANSWER, Attempt, place_of
 from sheepdog.daemon.storage.disk_survey import Survey, new_disk
 from sheepdog.daemon.storage.identity_files import UNPLUGGED, DiskRecord
+from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.storage.undo_memory import Record
 from sheepdog.errors import SheepdogError, StoreError
-from sheepdog.model.node import NodeId, VnodeMode
+from sheepdog.model.findings import INCOMPLETE, Finding, trust_after
+from sheepdog.model.node import VnodeMode
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 POLL_S = 0.5  # while the node lacks its disks
 WATCH_S = 3.0  # while it uses them
 CLOSING_S = 2.0  # after so long, what still runs in a closed store hangs in the disk that was blamed
 HOLD_S_FIRST, HOLD_S_MAX = 2.0, 3600.0  # until a failed disk is tried again; four times as long after each relapse
 RETRY_S = 10.0  # until a disk is tried again that could not be taken into use
+ROLLBACKS_S = 10.0  # for those on a disk that is back; the node stores nothing meanwhile
 JOIN_S = 30.0  # that a command waits for the node to serve from its disks
 
 
@@ -76,8 +81,6 @@ class DiskManager:
     _data_path: DataPath
     _recovery: Recovery
     _membership: Membership
-    _reports: HostReports
-    _censuses: Censuses
     _clock: Clock
     _spared: Collection[object]
     _returned: Callable[[], None]
@@ -92,12 +95,15 @@ class DiskManager:
         self._holds: dict[str, _Hold] = {}
         self._hanging: dict[str, object] = {}  # with their places
         self._places: dict[str, object] = {}
-        self._returning: dict[str, Attempt] = {}
+        self._return = DiskReturn(self._bay.config, self._bay.open_alone)
+        self._returning: set[str] = set()  # the ids of the disks that are being prepared
+        self._kept: frozenset[str] | None = None  # the ids of those whose logged writes are kept
         self._may_give_up = False
         self._changing = anyio.Lock()
         self._attaching = anyio.CancelScope()
         self._wake = anyio.Event()
         self._backend.manager, self._membership.before_join = self, self._before_join
+        self._data_path.striped.undo.defer_rollback = self._defer_rollback
         if self._shards.store.is_absent:
             self._state.lacks_disks = True
             self._recovery.store_replaced()
@@ -160,7 +166,7 @@ class DiskManager:
         if bay.stores is not None:
             bay.close(bay.stores, store, failed)
             bay.stores = None
-            self._backend.take(store)
+            self._backend.take(store, {})
             self._shards.replace(store)
             self._recovery.store_replaced()
         self._abandon_work()
@@ -195,6 +201,10 @@ class DiskManager:
 
     async def run(self) -> None:
         """Watches the disks until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            await self._watch(tasks)
+
+    async def _watch(self, tasks: TaskGroup) -> None:
         complaint = ""
         if self._bay.stores is not None:
             self._wake.set()  # a disk may be replaced while the node waits for the others
@@ -207,9 +217,11 @@ class DiskManager:
             try:
                 async with self._changing:
                     await (self._try_disks() if self._bay.stores is None else self._watch_places())
+                    await self._drop_needless_logs()
                 for path, disk in self._identity.disks().items() if self._is_loaded else ():
-                    if disk.valid_until and path not in self._held():
-                        await self._readmit(path, disk)
+                    if disk.valid_until and disk.id not in self._returning and await self._is_back(path, disk):
+                        self._returning.add(disk.id)
+                        tasks.start_soon(self._readmit, path, disk)
             except SheepdogError as error:
                 if not isinstance(error, StoreAbsent) and str(error) != complaint:
                     logger.error("%s", complaint := str(error))
@@ -267,7 +279,7 @@ class DiskManager:
                 return
         await self._notice_new_mounts()
         found = await self._survey(writes=False)
-        if not found.paths or (found.awaited and not await self._needs_other_disks()):
+        if not found.paths or (found.awaited and not (found.is_urgent or await self._needs_other_disks())):
             return
         awaited, found = found.awaited, await self._survey(writes=True)
         if unwritable := {path: why for path, why in found.awaited.items() if path not in awaited}:
@@ -294,51 +306,72 @@ class DiskManager:
 
     async def _gap(self) -> str | None:
         """Why the other hosts may lack data of this one."""
-        state, epoch = self._state, self._state.epoch
-
-        def has_data(node: NodeId, number: int) -> bool:
-            return node != state.me.id and self._reports.has_data(node, number, epoch)
-
-        last, _ = await self._membership.log.last_with_disks()
-        epochs = range(max(1, self._recovery.shared.notes.progress.clean_epoch), last + 1)
-        return await find_gap(epochs, self._membership.epoch_ring, redundancies(state), has_data)
+        return await self._recovery.absent_data.gap((await self._membership.log.last_with_disks())[0])
 
     async def _give_up(self, reasons: Mapping[str, str]) -> None:
-        """Records durably that the node does without these disks. The store must be closed."""
+        """Records durably that the node does without these disks. The store must be closed.
+
+        A disk stays absent, and may return, unless its reason is ``UNPLUGGED``.
+        """
         last, _ = await self._membership.log.last_with_disks()
         progress, known = self._recovery.shared.notes.progress, self._identity.disks()
-        valid = 0 if self._identity.disk_outdated else min(last, progress.retired, progress.standby or last)
-        lacks_log, changed = self._bay.has_logged_writes or not valid, dict[str, DiskRecord]()
+        valid = min(last, progress.retired, progress.standby or last)
+        is_sound, changed = bool(valid) and Finding.OUTDATED not in self._identity.found, dict[str, DiskRecord]()
         for path, why in reasons.items():
             if why == UNPLUGGED:
                 changed[path] = replace(known[path], out=why, plugged=False, valid_until=0)
             else:
+                keep = partial(self._return.keep_logged_writes, known[path], is_sound=is_sound)
+                lacks_log = await self._backend.executor.run(keep)
                 logger.error("the node continues without the disk %s: %s", path, why)
                 changed[path] = replace(known[path], out=why, valid_until=valid or 1, lacks_log=lacks_log)
-        if lost := [path for path in reasons if not known[path].out]:
-            await self._recovery.disks_given_up(last, lost)
-            await self._recover_at_join(lost=True)
+        if gone := {path: known[path].id for path in reasons if not known[path].out}:
+            await self._recovery.disks_absent(last, gone)
+            await self._trust(Finding.FEWER_DISKS)
         await self._backend.executor.run(partial(self._identity.change_disks, changed))
 
-    async def _recover_at_join(self, *, lost: bool) -> None:
-        self._identity.disk_given_up |= lost
-        if (log := self._membership.log).clean:
-            log.clean = False
-            await log.write_config()
+    async def _trust(self, found: Finding, in_use: Collection[str] = (), last: int = 0) -> None:
+        """Acts on these findings before the next join.
+
+        :param last: the last epoch of the disks that they concern, if not that of the node.
+        """
+        log = self._membership.log
+        last = last or (await log.last_with_disks())[0]
+        if found & INCOMPLETE:
+            self._identity.found |= Finding.FEWER_DISKS
+        await apply_trust(trust_after(found, last=last, newest=last), self._state, log, self._backend, in_use)
+
+    def _defer_rollback(self, store: LocalStore, record: Record) -> bool:
+        absent = {disk.id: self._absence(disk).last for disk in self._identity.disks().values() if disk.valid_until}
+        return self._return.defer_rollback(store, record, absent)
+
+    def _absence(self, disk: DiskRecord) -> Absence:
+        """After a clean epoch, the cluster needs none of the disk's shards, and any epoch before that one will do."""
+        return self._recovery.shared.notes.progress.absent.get(disk.id, Absence(disk.valid_until, disk.valid_until))
+
+    async def _drop_needless_logs(self) -> None:
+        if self._kept != (absent := self._identity.disk_ids(absent=True)):
+            await self._backend.executor.run(partial(self._return.logs.keep_only, absent))
+            self._kept = absent
 
     # ---- taking the disks into use
 
     async def _attach(self, found: Survey) -> None:
         """Opens the store and marks its outdated shards, while the node still serves its guests. Then it rejoins."""
-        bay, damage = self._bay, Identity()
-        damage.accepted, bay.busy = found.accepted, found.paths
+        bay = self._bay
+        bay.busy = found.paths
         try:
             with anyio.CancelScope() as self._attaching:
                 await self._open(found)
-                await self._backend.executor.run(partial(report_losses, bay.opened, bay.storedir, damage))
-                await self._record_losses(found, damage)
+                losses = partial(losses_of, bay.opened, bay.storedir, accepted=found.accepted)
+                findings = found.findings | await self._backend.executor.run(losses)
+                if len(self._shards.store.weights()) < len(found.paths):
+                    findings |= Finding.LOST
+                if found.accepted:
+                    findings |= Finding.ACCEPTED
+                await self._trust(findings, [found.disks[path].id for path in found.paths])
                 await self._backend.executor.run(partial(self._identity.use, found))
-                self._backend.expect(found.paths)
+                await bay.executor.run(partial(self._backend.expect, found.paths))
                 await self._membership.mark_stale()
                 self._places = await bay.executor.run(lambda: {path: place_of(path) for path in found.paths})
                 self._is_ready = True
@@ -362,65 +395,75 @@ class DiskManager:
             noted.wait()
             shared.notes.flush()
 
-        def work() -> LocalStores:
+        def work() -> tuple[LocalStores, dict[str, str]]:
             stores = bay.open(found, mark)
             self._data_path.prepare_store(stores.first)
+            classes = self._backend.find_classes(stores.first)
             if scope.cancel_called:  # a disk has hung meanwhile
                 bay.close(stores, stores.first)
-            return stores
+            return stores, classes
 
-        bay.stores = stores = await bay.executor.run(work)
-        self._backend.take(stores.first)
+        stores, classes = await bay.executor.run(work)
+        bay.stores = stores
+        self._backend.take(stores.first, classes)
         self._shards.replace(stores.first)
         self._data_path.store_reopened()
         self._recovery.store_replaced()
 
-    async def _record_losses(self, found: Survey, damage: Identity) -> None:
-        """Does what ``DirectoryCheck.prepare`` does with the findings of a start."""
-        last, _ = await self._membership.log.last_with_disks()
-        is_outdated = found.disk_outdated or damage.disk_outdated
-        is_lost = found.disk_lost or damage.disk_lost or len(self._shards.store.weights()) < len(found.paths)
-        if is_lost or is_outdated or found.disks_moved:
-            await self._recover_at_join(lost=is_lost or is_outdated)
-        if is_lost:
-            await self._recovery.data_lost(last, lacks_writes=damage.disk_outdated and not found.accepted)
-        if is_outdated:
-            await self._recovery.retire_all(last or 1)
+    # ---- a disk that the node has done without
+
+    async def _is_back(self, path: str, disk: DiskRecord) -> bool:
+        await self._notice_new_mounts()
+        return path not in self._held() and await self._backend.executor.run(partial(self._bay.is_back, path, disk))
 
     async def _readmit(self, path: str, disk: DiskRecord) -> None:
-        """Uses a disk again that the node has given up waiting for, if it is back."""
-        attempt = self._returning.get(path)
-        if attempt is None:
-            await self._notice_new_mounts()
-            if not await self._backend.executor.run(partial(self._bay.is_back, path, disk)):
-                return
-            if not disk.lacks_log:
-                self._returning[path] = Attempt(partial(self._bay.mark_stale, path, disk))
-                return
-            # Its shards cannot be trusted, and are erased only if the cluster has all data without them.
-            census = await self._censuses.take() if self._state.serving else None
-            if census is not None and census.counted and not census.objects.unreadable:
-                logger.warning("the disk %s is back, and is filled again", path)
-                await self._backend.plug(path, await self._backend.executor.run(partial(recorded_class, path)))
-            self._hold({path: disk.out})
-        elif attempt.ended.is_set() and (attempt.error or self._state.lacks_disks or await self._may_step_out()):
-            del self._returning[path]
-            if attempt.error is not None:
-                self._hold({path: disk.out})
-                raise StoreError(f"the disk {path} is back, and cannot be used: {attempt.error}")
+        """Prepares the disk while the node serves, and then closes the store, which opens again with the disk."""
+        steps, absence = self._return, self._absence(disk)
+        try:
+            keys, has_all_writes = await self._on_disk(path, disk, partial(steps.replay, path, disk))
+            while (absence.retired < absence.last or absence.standby) and not self._membership.admitted:
+                await anyio.sleep(POLL_S)  # the volume table tells what belonged here, and it comes with the join
+            epochs = await self._recovery.last_valid(keys, absence)
+            await self._on_disk(path, disk, partial(steps.mark_stale, path, disk, epochs))
+            while not await self._may_step_out(absence):
+                await anyio.sleep(POLL_S)
             async with self._changing:
-                if self._identity.disks().get(path) == disk:
-                    logger.warning("the disk %s is back", path)
-                    self._detach()
-                    back = {path: replace(disk, out="", valid_until=0)}
-                    await self._backend.executor.run(partial(self._identity.change_disks, back))
+                if self._identity.disks().get(path) != disk:
+                    return
+                logger.warning("the disk %s is back", path)
+                self._detach()
+                await self._on_disk(path, disk, partial(steps.roll_back, path, disk), ROLLBACKS_S)
+                if not has_all_writes:
+                    await self._trust(Finding.LACKS_LOG, last=absence.last)
+                back = {path: replace(disk, out="", valid_until=0, lacks_log=False)}
+                await self._backend.executor.run(partial(self._identity.change_disks, back))
+                await self._drop_needless_logs()
+        except SheepdogError as error:
+            self._hold({path: disk.out})
+            logger.error("the disk %s is back, and cannot be used: %s", path, error)
+        finally:
+            self._returning.remove(disk.id)
 
-    async def _may_step_out(self) -> bool:
-        """Whether no other storage node is away, so that the cluster can do without this one for a moment."""
-        clean = await self._membership.epoch_ring(self._recovery.clean_epoch)
-        ring = self._state.ring
-        stored = {node.id for node in (clean or ring).storage}
-        return self._state.serving and not ring.vacancies and stored <= ring.present
+    async def _on_disk(self, path: str, disk: DiskRecord, work: Callable[[], T], limit_s: float = math.inf) -> T:
+        """The result of ``work()``, which runs on a thread of its own, because the disk may hang.
+
+        :raises SheepdogError: it has failed, or has not ended in time or before the operator gave the disk up.
+        """
+        results: list[T] = []
+        attempt = Attempt(lambda: results.append(work()))
+        with anyio.move_on_after(limit_s):
+            while not attempt.ended.is_set() and self._identity.disks().get(path) == disk:
+                await anyio.sleep(POLL_S / 10)
+        if not results:
+            raise StoreError(str(attempt.error or NO_ANSWER))
+        return results[0]
+
+    async def _may_step_out(self, absence: Absence) -> bool:
+        """Whether the cluster needs the disk, or expects no other node back and can do without this one briefly."""
+        state = self._state
+        if state.lacks_disks or not (state.ring.vacancies or self._recovery.awaited()):
+            return True
+        return await self._recovery.absent_data.gap(absence.last) is not None
 
     # ---- commands
 
@@ -446,7 +489,7 @@ class DiskManager:
             bay.busy = ()
         self._forget(path)
         await self._give_up(found.awaited)
-        added = {path: new_disk(path, plugged=path not in bay.config.disks)}
+        added = {path: await bay.executor.run(partial(new_disk, path, plugged=path not in bay.config.disks))}
         await self._backend.executor.run(partial(self._identity.change_disks, added))
         self._closed_s = -math.inf
         await self._try_disks()

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from sheepdog.model.findings import INCOMPLETE, Finding
+
 # How the last membership ended, see ``HostRecord.ending``.
 CRASHED, LEFT, SHUT_DOWN = "crashed", "left", "shut down"
 
@@ -63,19 +65,17 @@ class Identity:
         """The operator has accepted the base directory as it is."""
         self.was_member = False
         """The host has belonged to a cluster, even if its base directory is empty now."""
-        self.disks_moved = False
-        """The disks, or their paths, are not those of the previous run."""
-        self.disk_lost = False
-        """A disk of the previous run is gone, and its objects with it."""
-        self.disk_outdated = False
-        """A disk may contain old versions: the operator has accepted an old copy, or a write log was damaged."""
-        self.disk_given_up = False
-        """The node has given up waiting for a disk, and has not served since."""
+        self.found = Finding.NOTHING
+        """What the node has found on its disks since it last stored its record."""
 
     @property
     def is_incomplete(self) -> bool:
         """Whether the host has to fetch objects that it once had."""
-        return self.record.incomplete or self.disk_lost or self.disk_outdated or self.disk_given_up
+        return self.record.incomplete or bool(self.found & INCOMPLETE)
+
+    def disk_ids(self, *, absent: bool) -> frozenset[str]:
+        """The ids of the disks in use, or of those that the node would use again. Does not block."""
+        return frozenset()
 
     def save(self, record: HostRecord) -> None:
         """Stores ``record`` durably. If its generation is new, every disk gets a new generation too.
@@ -83,7 +83,8 @@ class Identity:
         :raises ConfigError: the record cannot be written; the previous one is still valid.
         """
         self.record = record
-        self.accepted = self.disks_moved = self.disk_lost = self.disk_outdated = False
+        self.accepted = False
+        self.found &= Finding.FEWER_DISKS
 
     def check_erasable(self, path: str) -> None:
         """:raises StoreError: the node cannot do without what is in the directory."""

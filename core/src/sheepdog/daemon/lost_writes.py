@@ -7,13 +7,14 @@ from contextlib import suppress
 
 from sheepdog.daemon.catalog.vid_rows import unpack_row
 from sheepdog.daemon.compat.release_1_2 import known_volumes
-from sheepdog.daemon.identity import ACCEPT_FILE, Identity
+from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.storage.manifest import is_only_storage_node
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError
+from sheepdog.model.findings import Finding
 from sheepdog.model.settings import VID
 
 logger = logging.getLogger(__name__)
@@ -21,16 +22,16 @@ logger = logging.getLogger(__name__)
 NAMED_MAX = 5
 
 
-def report_losses(stores: LocalStores, storedir: StoreDirectory, identity: Identity) -> None:
-    """Records in ``identity`` which damage the opening of the store has found, so that recovery repairs it.
+def losses_of(stores: LocalStores, storedir: StoreDirectory, *, accepted: bool) -> Finding:
+    """The damage that the opening of the store has found.
 
     :raises ConfigError: as ``check_lost_writes``.
     """
+    found = Finding.LOST | Finding.MOVED if stores.has_lost else Finding.NOTHING
     if stores.is_outdated:
-        check_lost_writes(storedir, accepted=identity.accepted)
-        identity.disk_lost = identity.disk_outdated = True
-    if stores.has_lost:
-        identity.disk_lost = identity.disks_moved = True
+        check_lost_writes(storedir, accepted=accepted)
+        found |= Finding.LOST | Finding.OUTDATED
+    return found
 
 
 def note_torn_log(notes: Notes) -> None:

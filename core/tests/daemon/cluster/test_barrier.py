@@ -11,7 +11,7 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.cluster.transfer import BARRIER
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.errors import RequestError
+from sheepdog.errors import ClusterUnavailable, RequestError
 from sheepdog.model.ids import inode_oid
 from sheepdog.wire.header import Request
 from sheepdog.wire.results import Result
@@ -64,3 +64,17 @@ def test_member_whose_fence_fails():
         return [(await barrier.answer(Request(BARRIER, cow_oid=VID))).result for _ in range(3)]
 
     assert run(ask) == [Result.AGAIN, Result.AGAIN, Result.SUCCESS]
+
+
+@pytest.mark.parametrize("method", ["wait", "confirm"])
+def test_a_rejoin_confirms_nothing(method):
+    """Without a membership the node knows no other members, so it has stopped waiting for them."""
+    barrier = barrier_with()
+
+    async def leave_and_rejoin():
+        barrier._membership.term = object()
+
+    barrier._membership.metadata.ensure_stored = leave_and_rejoin
+
+    with pytest.raises(ClusterUnavailable, match="left the cluster"):
+        run(getattr(barrier, method))

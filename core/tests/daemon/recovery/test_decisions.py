@@ -23,6 +23,7 @@ SILENT, CORRUPT, LOSSY, REMOVED = (
     Answer(None, 0, removed=2),
 )
 SUSPECT = Answer(b"x", 1, lossy=2, suspect=True)
+NO_DISK = Answer(None, 0, lossy=2, awaits_disk=True)
 
 # ---- the newest version
 
@@ -74,6 +75,9 @@ CASES = {
     "a damaged log, and a better replica": ("ab cd", "abcd", {"a": SUSPECT, "b": 1}, {}, "from b"),
     "a damaged log, and an absent shard": ("abc", "ab", {"a": SUSPECT, "b": 1}, {"need": 2}, "awaits c"),
     "a lost disk proves nothing": ("ab cd", "acd", {"a": 1, "c": LOSSY, "d": LOSSY}, {}, "lost"),
+    "an absent disk is awaited": ("ab cd ae", "acde", {"a": 1, "c": NO_DISK, "d": LOSSY}, {}, "awaits c"),
+    "also beside a removed node": ("ab cd ae", "ace", {"a": 1, "c": NO_DISK}, {"removed": "d"}, "awaits c"),
+    "but not for a later epoch": ("ab ab cd ae", "ace", {"a": 1, "c": NO_DISK}, {}, "from a"),
     "nor does the own one": ("ab cd", "ac", {"a": 1}, {"lacking": (IDS["c"], 2)}, "awaits d"),
     "the own lack proves": ("ab cd", "ac", {"a": 1}, {"lacking": (IDS["c"], 1)}, "from a"),
     "a silent node": ("ab cd", "ac", {"a": 1, "c": SILENT}, {}, "silent c"),
@@ -98,6 +102,7 @@ CASES = {
     "but may lack a kept write": ("abc dbe dea", "abde", {"a": 1, "b": 1}, {"need": 2, "behind": "a"}, "awaits c"),
     "an outdated shard does not fit": ("abc dbe ab", "ab", {"a": 1, "b": LIVE}, {"need": 2}, "awaits de"),
     "unless a record shows no change": ("abc dbe ab", "ab", {"a": 1, "b": LIVE}, {"need": 2, "quiet": "b"}, "from ab"),
+    "which proves no lack": ("dbe abc bde", "bde", {"b": 2}, {"need": 2, "quiet": "b"}, "awaits ac"),
     "that no shard has": ("abc de dea", "abcde", {"a": 1, "b": 1}, {"need": 2, "behind": "ab"}, "from ab"),
     "unless an absent one may": ("abc de dea", "abde", {"a": 1, "b": 1}, {"need": 2, "behind": "ab"}, "awaits c"),
 }
@@ -164,6 +169,13 @@ FOUR, CODED = ring_of(range(4)), CopyPolicy.parse("2:1").policy
 def test_rings_that_take_nothing_away(rings, policy, wanted):
     """Only then may a node skip the check of its store."""
     assert keeps_all(IDS["a"], rings, [policy], frozenset([3])) == wanted
+
+
+def test_coded_attributes_follow_no_kept_ring():
+    """Their shards change places when a node leaves, although those of the data objects stay."""
+    rings, policy = [FOUR, ring_of(range(3), vacant=[3])], CopyPolicy.parse("2:2").policy
+
+    assert not keeps_all(IDS["a"], rings, [policy], frozenset([4]))
 
 
 @pytest.mark.parametrize(

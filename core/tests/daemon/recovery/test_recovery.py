@@ -661,7 +661,7 @@ async def test_lost_disk_is_no_proof(make_store, when):
         await left_behind(w, 2, oid, old)
         w.sheep[0].store.remove(ShardKey(oid))
         if when == "while it ran":
-            w.sheep[0].recovery.shared.progress.lossy = 2
+            w.sheep[0].recovery.shared.progress.lose(2)
         else:
             w.sheep[0].recovery.shared.progress.disks.append("/pulled/out")
             w.sheep[0].recovery.shared.notes.progress = w.sheep[0].recovery.shared.progress

@@ -80,5 +80,18 @@ def test_progress_keeps_its_stored_keys(tmp_path):
     assert json.loads(read_state_file(str(tmp_path), "recovery.state")) == {
         "ctime": 5, "gathered": 3, "retired": 0, "lossy": 0, "disabled": False, "disks": [], "gathered_with": {"a": 2},
         "lowered": [], "standby": 0, "standby_zones": 0, "unproven": False, "doubted": 0, "proven": 0,
+        "lost": 0, "is_restored": True, "absent": {},
     }  # fmt: skip
     assert recovery_notes.read_progress(str(tmp_path)) == progress
+
+
+def test_marks_keep_the_format_of_earlier_releases(tmp_path):
+    """Release 1.5 takes a half with any other bits in its count for full, and would mark nothing more."""
+    notes = FileNotes(str(tmp_path))
+    notes.mark(0x20)
+    notes.turn(())
+    notes.close()
+
+    words = memoryview((tmp_path / "recovery.active").read_bytes()).cast("Q")
+    assert (words[0], words[len(words) // 2]) == (2, 1)
+    assert FileNotes(str(tmp_path)).recall() == [0x20]

@@ -446,7 +446,7 @@ def test_marks_outlive_their_change(tmp_path, make):
 def test_files_survive_the_process(tmp_path):
     """Marks and progress are found by the next process without any orderly end."""
     notes = FileNotes(str(tmp_path))
-    notes.progress = Progress(ctime=5, clean_epoch=3, retired=4, lossy=1, disabled=True, disks=["/a", "/b c"])
+    notes.progress = Progress(ctime=5, clean_epoch=3, retired=4, lost=1, disabled=True, disks=["/a", "/b c"])
     notes.save()
     notes.mark(0x80AA)
     notes.turn([0x80AA, 0x11])
@@ -473,4 +473,4 @@ def test_more_marks_than_fit(tmp_path):
     for oid in range(1, MARKS_MAX + 3):
         notes.mark(oid)
 
-    assert len(FileNotes(str(tmp_path)).recall()) == MARKS_MAX
+    assert len(FileNotes(str(tmp_path)).recall()) == MARKS_MAX - 1  # and the tag

@@ -38,7 +38,7 @@ def year(maps):
     state.epoch = 2
     state.vdis.put(VdiState(vid=1, deleted=True))
     for vid in range(2, DAYS):
-        state.vdis.put(VdiState(vid=vid, parent_vid=vid - 1, snapshot=vid < DAYS - 1))
+        state.vdis.put(VdiState(vid=vid, name=b"disk", parent_vid=vid - 1, snapshot=vid < DAYS - 1))
     shared = SharedState(state, *[None] * 4, nullcontext(), *[None] * 3, Notes(), DivergentObjects(), False, True)
     return ReferenceChecker(shared, lambda: maps)
 

@@ -13,7 +13,7 @@ from sheepdog_cluster_raft.options import RaftOptions
 
 __all__ = ["SHEEPDOG_API", "RaftOptions", "sheepdog_cluster_driver"]
 
-SHEEPDOG_API = (1, 2)
+SHEEPDOG_API = (1, 6)
 
 
 @hookimpl

@@ -36,7 +36,7 @@ from sheepdog.api import (
 from sheepdog_cluster_raft.asking import ask_voters, placed_among
 from sheepdog_cluster_raft.epochs import LOG_LOST, RECORDS, note_complete
 from sheepdog_cluster_raft.followed import read_followed, write_followed
-from sheepdog_cluster_raft.journal import stored_voters
+from sheepdog_cluster_raft.journal import lacks_entries, stored_voters
 from sheepdog_cluster_raft.log import Applied, Kind, beat_entry, death_entry, epoch_entry, record_entry
 from sheepdog_cluster_raft.options import RaftOptions, checked_address
 from sheepdog_cluster_raft.readdressing import readdress
@@ -84,6 +84,13 @@ class RaftDriver(ServiceDriver):
             followed = read_followed(self.options)
             logged = stored.addresses if stored is not None and options.answers_at in stored.addresses else ()
             return self._known or logged or followed or options.voters, options.answers_at
+
+        return await anyio.to_thread.run_sync(read)
+
+    async def abstains(self, me: Node) -> bool:
+        def read() -> bool:
+            options = self.options.placed(me.id.host)
+            return lacks_entries(options.directory, options.answers_at)
 
         return await anyio.to_thread.run_sync(read)
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from sheepdog.api import GroupMember, remove_path, sync_directory
+from sheepdog.api import GroupMember, is_file, remove_path, sync_directory
 from sheepdog_cluster_raft.files import overwrite
 from sheepdog_cluster_raft.journal import LATEST, Frame, Latest, frames, pack
 
@@ -53,13 +53,13 @@ def unpack_epochs(snapshot: bytes) -> Epochs:
 def is_complete(directory: Path) -> bool:
     """Whether the log of this voter has every entry that it has acknowledged. Call it before the server starts.
 
-    :raises OSError: the log is incomplete, and the marker file cannot be removed.
+    :raises OSError: the disk cannot tell, or the log is incomplete and the marker file cannot be removed.
     """
     marker, journal = directory / COMPLETE, directory / "journal"
-    if not marker.is_file():
+    if not is_file(marker):
         return False
     # Only ``latest`` reveals a journal that was cut short.
-    if journal.is_file() and journal.stat().st_size and Latest.is_stored(directory):
+    if is_file(journal) and journal.stat().st_size and Latest.is_stored(directory):
         return True
     logger.warning("%s or %s is lost; this voter may have forgotten entries", journal, directory / LATEST)
     remove_path(marker)
@@ -70,7 +70,7 @@ def is_complete(directory: Path) -> bool:
 def note_complete(directory: Path) -> None:
     """Marks the log as complete, once the node serves in a running cluster. A failure only causes a longer wait."""
     try:
-        if not (directory / COMPLETE).is_file():
+        if not is_file(directory / COMPLETE):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             overwrite(directory / COMPLETE, b"", flush=True)
     except OSError as error:

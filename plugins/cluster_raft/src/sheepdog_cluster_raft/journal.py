@@ -26,7 +26,7 @@ entries that it replaces are deleted. A third file has one such frame with the c
 
 The file ``latest`` is updated after the journal, without a flush. It reveals a log that is lost, truncated or outdated.
 It has a header with the term and the index of the last entry, and the last committed voters. ``voting`` says what a
-voter with such a log may do.
+voter with such a log may do. An attribute of the parent directory repeats the file, and reveals an older copy of all.
 """
 
 from __future__ import annotations
@@ -499,9 +499,14 @@ class Latest(NamedTuple):
 
     def write(self, directory: str, address: str, *, flush: bool = False) -> bool:
         """Returns whether the file is written. A power loss without ``flush`` leaves the record older or missing."""
-        header = pack([Frame.HEADER, FILE_VERSION, address, *self.end])
+        data = pack([Frame.HEADER, FILE_VERSION, address, *self.end]) + pack_voters(self.voters)
+        parent, attribute = _attribute_of(Path(directory))
+        with suppress(OSError):  # first, or one of a former cluster could outlast a power loss beside the new file
+            os.setxattr(parent, attribute, data)
+            if flush:
+                file_io.sync_directory(str(parent))
         with suppress(OSError):
-            overwrite(Path(directory) / LATEST, header + pack_voters(self.voters), flush=flush)
+            overwrite(Path(directory) / LATEST, data, flush=flush)
             return True
         return False
 
@@ -514,13 +519,25 @@ class Latest(NamedTuple):
 
     @classmethod
     def read(cls, directory: Path, address: str) -> Latest | None:
+        """The attribute counts if it is ahead of the file, because the whole directory is an older copy then."""
+        found = repeated = None
         with suppress(OSError):
-            data = (directory / LATEST).read_bytes()
-            match unpack(data, 0):
-                case ([Frame.HEADER, version, owner, term, index], at) if (version, owner) == (FILE_VERSION, address):
-                    voters = unpack_voters(data, at)
-                    return None if voters is None else cls(voters, (term, index))
+            found = cls._unpack((directory / LATEST).read_bytes(), address)
+            repeated = cls._unpack(os.getxattr(*_attribute_of(directory)), address)
+        return repeated if found and repeated and repeated.end > found.end else found
+
+    @classmethod
+    def _unpack(cls, data: bytes, address: str) -> Latest | None:
+        match unpack(data, 0):
+            case ([Frame.HEADER, version, owner, term, index], at) if (version, owner) == (FILE_VERSION, address):
+                voters = unpack_voters(data, at)
+                return None if voters is None else cls(voters, (term, index))
         return None
+
+
+def _attribute_of(directory: Path) -> tuple[Path, str]:
+    """The place and the name of the extended attribute that repeats ``latest``."""
+    return directory.parent, f"user.sheepdog.{directory.name}.{LATEST}"
 
 
 def stored_voters(directory: str | None, address: str | None) -> Voters | None:
@@ -533,3 +550,18 @@ def stored_voters(directory: str | None, address: str | None) -> Voters | None:
         with suppress(JournalDamaged, OSError):  # the server reports the fault when it opens the journal
             found.insert(0, DurableJournal(Path(directory), address, reading=True).lists.newest)
     return max((one for one in found if one.addresses), key=lambda one: one.index, default=None)
+
+
+def lacks_entries(directory: str | None, address: str | None) -> bool:
+    """Whether the log in this directory ends before ``latest`` says, and has other voters (``VotingLog.abstains``)."""
+    if directory is None or address is None:
+        return False
+    try:
+        journal = DurableJournal(Path(directory), address, reading=True)
+    except JournalDamaged, OSError:
+        return True
+    _, index, term = journal[-1] if journal else (b"", 0, 0)
+    latest = journal.latest
+    if latest is None or address not in latest.voters.addresses:
+        return False
+    return (term, index) < latest.end and len(latest.voters.addresses) > 1

@@ -98,8 +98,9 @@ class Server:
         self._started.wait()
         if isinstance(self._failure, JournalDamaged):
             raise ConfigError(
-                f"{self._failure}. While all other voters run, this one can start again with an empty log: "
-                f"rm -rf {directory}/journal {directory}/snapshot"
+                f"{self._failure}. This voter can start again with an empty log: rm -rf {directory}/journal "
+                f"{directory}/snapshot ; then start all voters. If most of them have lost their logs, finish with "
+                "'dog cluster restore-quorum'. The log holds no data of volumes"
             ) from self._failure
         if isinstance(self._failure, OSError):  # usually a full disk, which is temporary
             raise ClusterUnavailable(f"cannot write to {directory}: {self._failure.strerror}") from self._failure
@@ -123,7 +124,8 @@ class Server:
                 self._started.set()
             if self._log.abstains:
                 logger.warning(
-                    "the raft log in %s has lost entries; this voter waits until the others have elected a leader",
+                    "the raft log in %s has lost entries; this voter waits until the others have elected a leader. If "
+                    "most voters have lost their logs, run 'dog cluster restore-quorum'",
                     self._options.directory,
                 )
             while not self._stopping and self._log.failure is None:

@@ -7,9 +7,9 @@ while it does not serve from its disks. A disk counts while its node would use i
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import anyio
 
@@ -18,12 +18,10 @@ from sheepdog.daemon.cluster.coverage import EPOCHS_MAX
 from sheepdog.daemon.cluster.features import AskAll
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError
-from sheepdog.model.absentees import Absentee, absentees_text
+from sheepdog.model.absentees import Absentee
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.model.settings import REMOVED
-from sheepdog.wire.results import LACKS_DATA
 
 DISKS_S = 1.0  # for so long, what the members have said about their disks is used again
 
@@ -45,11 +43,14 @@ class Absentees:
         self._looking = anyio.Lock()
         self._rings: list[Ring] = []  # the distinct ones of the recent epochs
         self._rings_of = (0, 0)  # that cluster and epoch
-        self._disks: dict[NodeId, Sequence[str] | None] = {}  # ``None`` for a member that is silent
+        self._disks: dict[NodeId, Sequence[str] | None] = {}  # ``None`` for a member that cannot tell
         self._disks_until_s = -math.inf
 
-    async def of(self, oids: Collection[int] = ()) -> tuple[Absentee, ...]:
-        """Those that may have one of these objects, or any object. A classic cluster waits for none."""
+    async def of(self, oids: Collection[int] = (), *, every: bool = False) -> tuple[Absentee, ...]:
+        """Those that may have one of these objects, or any object. A classic cluster waits for none.
+
+        :param every: also ask the members for their absent disks if a host is absent.
+        """
         state = self._state
         if not state.thin:
             return ()
@@ -62,18 +63,12 @@ class Absentees:
             removed = state.settings.of(REMOVED)
             found = [Absentee(node.text) for node in nodes - members if node.text.encode() not in removed]
             found += (Absentee(node.text, is_aside=True) for node in nodes & members if idle(node))
-            if not found:
+            if every or not found:
                 await self._ask_for_disks()
                 for node, paths in self._disks.items():
                     if node in nodes:
                         found += [Absentee(node.text)] if paths is None else (Absentee(node.text, at) for at in paths)
         return tuple(sorted(found))
-
-    async def explain(self, error: SheepdogError) -> None:
-        """Adds to the message of an error for whom a guest would wait."""
-        if error.result in LACKS_DATA and not error.absent and (found := await self.of(error.objects)):
-            error.absent = absentees_text(found)
-            error.args = (f"{error}; {error.absent}",)
 
     async def _read_rings(self) -> None:
         state = self._state
@@ -95,7 +90,11 @@ class Absentees:
         if self._clock.monotonic() > self._disks_until_s:
             nodes = self._state.ring.nodes
             answers = zip(nodes, await self._ask_all(nodes), strict=True)
-            self._disks = {
-                node.id: None if one.health is None else one.health.get("absent_disks", ()) for node, one in answers
-            }
+            self._disks = {node.id: self._absent_disks(one.health) for node, one in answers}
             self._disks_until_s = self._clock.monotonic() + DISKS_S
+
+    def _absent_disks(self, health: Mapping[str, Any] | None) -> Sequence[str] | None:  # Any: as HEALTH says
+        """A member that is joining again may have its disks back already, which the present epoch does not show."""
+        epoch = self._state.epoch
+        can_tell = health is not None and health.get("serving", True) and health.get("epoch", epoch) == epoch
+        return health.get("absent_disks", ()) if health is not None and can_tell else None

@@ -42,7 +42,7 @@ class Barrier:
         Returns False if a member was silent for too long. A caller whose next step relies on the members uses
         ``confirm`` instead.
 
-        :raises ClusterUnavailable: we are no member any more.
+        :raises ClusterUnavailable: this sheep has not been a member all the time.
         """
         return not await self._silent_members(0)
 
@@ -61,7 +61,7 @@ class Barrier:
             )
 
     async def _silent_members(self, drain_vid: int) -> list[NodeId]:
-        position, silent = self._membership.position, list[NodeId]()
+        position, term, silent = self._membership.position, self._membership.term, list[NodeId]()
 
         async def here(step: Callable[[int], Awaitable[int]]) -> int:
             if drain_vid and not silent:
@@ -78,7 +78,7 @@ class Barrier:
         if drain_vid:  # a member that has left meanwhile has not answered, and only the next epoch stops its writes
             await self._membership.event_handled()
         result = result or await here(self._gateway.flush)
-        if not self._membership.admitted:
+        if term is None or self._membership.term is not term:  # without a membership, there was no one to wait for
             raise ClusterUnavailable("this sheep left the cluster while it waited for the others")
         if result:
             cause = "has no space left" if result == Result.NO_SPACE else f"answers with result 0x{result:02x}"

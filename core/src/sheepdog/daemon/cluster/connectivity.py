@@ -12,6 +12,9 @@ works, and every write that needs the unreachable node would wait for ever. So:
 4. A sheep that left joins again after it has reached all members, and they have reached it, for a hold-down time. That
    time doubles if the sheep has to leave again soon. It keeps voting meanwhile, so the members keep their quorum.
 
+A host that was removed while it was down does not know that, and can be the first member after an outage. No joiner
+connects to its revoked certificate, which is no broken path: the joiner ousts that host, and the others then refuse it.
+
 Any change of epoch or status ends a survey, on every member at the same place in the order. So a joiner needs no state.
 Sheep of release 1.1 and older do not report: while one is a member, no survey ends, and no member leaves.
 """
@@ -31,9 +34,10 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.probes import Probes
+from sheepdog.daemon.requests.trust import distrusted
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ClusterUnavailable, ProtocolError, SessionLost
+from sheepdog.errors import ClusterUnavailable, ProtocolError, Revoked, SessionLost
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NODE_ID_BYTES, NodeId
 from sheepdog.model.partition import Candidate, members_to_drop
@@ -116,6 +120,11 @@ class Connectivity:
     async def _watch(self, node: NodeId) -> None:
         """Probes the node until it answers, or is no member."""
         try:
+            if node in self._membership.welcomers() and await self._is_revoked(node):
+                logger.warning("node=%s is a member, but its certificate is revoked", node.text)
+                await self._membership.oust(node, partial(self._is_revoked, node))
+                self._peers.link(node).excuse()
+                return
             while self._matters(node) and not await self._probes.reaches(node, SUSPECT_S):
                 if (welcomers := self._membership.welcomers()) == [node]:
                     self._leave({node})  # a joiner without the state of the cluster cannot take part in a survey
@@ -133,6 +142,12 @@ class Connectivity:
             self._watched.discard(node)
             if not self._state.excluded:
                 self.unreachable.discard(node)
+
+    async def _is_revoked(self, node: NodeId) -> bool:
+        if self._peers.transport.proof is not None:
+            with anyio.move_on_after(SUSPECT_S):
+                return isinstance(await distrusted(self._peers.transport, node), Revoked)
+        return False
 
     async def _answers_again(self, node: NodeId) -> None:
         link = self._peers.link(node)

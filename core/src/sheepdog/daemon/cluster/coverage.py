@@ -55,7 +55,7 @@ def class_widths(state: SheepState) -> dict[str, int]:
 
 
 async def find_gap(
-    epochs: range,
+    epochs: Sequence[int],
     ring_of: Callable[[int], Awaitable[Ring | None]],
     kinds: Sequence[RedundancyInUse],
     has_data: Callable[[NodeId, int], bool],

@@ -10,11 +10,14 @@ checks itself before it serves: after a restart of all hosts, those that know be
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import reduce
+from operator import or_
 
 from sheepdog.daemon.cluster.admission import DirectoryGuard, Member
 from sheepdog.daemon.cluster.coverage import find_gap, redundancies
+from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.cluster.generations import Generations
 from sheepdog.daemon.cluster.host_reports import Report
 from sheepdog.daemon.cluster.membership import Membership
@@ -23,9 +26,28 @@ from sheepdog.daemon.cluster.refusals import Refusals, tell_refusal
 from sheepdog.daemon.identity import ACCEPT_FILE, is_unmounted
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
+from sheepdog.model.findings import Finding, Trust, trust_after
 from sheepdog.model.node import Node, NodeId
 
 logger = logging.getLogger(__name__)
+
+
+async def apply_trust(trust: Trust, state: SheepState, log: EpochLog, backend: Backend, disks: Collection[str]) -> None:
+    """Prepares the node's data for its next join, durably.
+
+    :param disks: the ids of those with which it joins.
+    :raises ConfigError: that cannot be stored.
+    """
+    if trust.recovers and log.clean:
+        log.clean = False
+        await log.write_config()
+    if trust.lost_until:
+        await backend.recovery.data_lost(trust.lost_until, lacks_writes=trust.is_suspect)
+    await backend.recovery.disks_in_use(disks, have_all=trust.has_all_back)
+    if trust.erases:
+        await backend.switch(state.store_name)
+    if trust.stale_under:
+        await backend.recovery.retire_all(trust.stale_under)
 
 
 @dataclass(eq=False, repr=False)
@@ -56,7 +78,7 @@ class DirectoryCheck(DirectoryGuard):
         if greeting.ctime == self._state.ctime:
             self._reports.merge_seen(greeting.directory.get("seen"))
         if (report := Report.unpack(greeting.directory.get("report"))) is not None:
-            self._reports.members[member.node.id] = report
+            self._reports.admit(member.node.id, report)
 
     def is_suspect(self, joiner: Member) -> bool:
         report = Report.unpack(joiner.greeting.directory.get("report"))
@@ -103,35 +125,24 @@ class DirectoryCheck(DirectoryGuard):
         if reason is not None:
             await tell_refusal(self._peers, self._membership.other_members(), me.text, reason)
             return reason
-        doubtful = outdated or identity.disk_outdated or bool(report.former and report.accepted)
-        if doubtful or identity.disks_moved:
-            log.clean = False  # recovery has to run, even after a clean shutdown
-            if not report.empty:
-                await log.write_config()
-        if erase or identity.disk_lost or (report.empty and (outdated or any(node.id == me for node in before))):
-            lacks_writes = identity.disk_outdated and not report.accepted
-            await backend.recovery.data_lost(await self._last_served(report, epoch), lacks_writes=lacks_writes)
-        if erase:
+        base = {
+            Finding.OLD_COPY: outdated,
+            Finding.REPLACEABLE: erase,
+            Finding.EMPTY: report.empty,
+            Finding.OTHER_ADDRESS: report.former,
+            Finding.ACCEPTED: report.accepted,
+            Finding.WAS_MEMBER: any(node.id == me for node in before),
+            Finding.NO_DISKS: self._state.lacks_disks,
+        }
+        found = reduce(or_, (finding for finding, applies in base.items() if applies), identity.found)
+        last, _ = await log.last_with_disks()
+        trust = trust_after(found, last=last, newest=epoch)
+        if trust.lost_until and not self._state.thin:  # a classic node keeps no proof that its log is complete
+            trust = replace(trust, lost_until=epoch)
+        if trust.erases:
             logger.warning("%s is an old copy; its objects are erased and rebuilt from the other hosts", report.base)
-            await backend.switch(self._state.store_name)
-        if doubtful and self._state.lacks_disks:
-            # All shards are then compared when the disks are back.
-            await backend.recovery.data_lost(await self._last_served(report, epoch))
-        elif doubtful and not report.empty:
-            # Stale versions are used only where no other host has a live one.
-            await backend.recovery.retire_all((await log.last_with_disks())[0] or 1)
+        await apply_trust(trust, self._state, log, backend, identity.disk_ids(absent=False))
         return None
-
-    async def _last_served(self, report: Report, epoch: int) -> int:
-        """The last epoch in which this node may have stored a change; ``epoch`` unless its own log tells.
-
-        A dead node counts as a member of the epochs that begin before it is dropped. Its lack of a shard may be the
-        only proof that an object did not change in them.
-        """
-        lacks_log = report.empty or report.former or self._reports.is_outdated(self._state.me.id, report)
-        if lacks_log or not self._state.thin:
-            return epoch
-        return (await self._membership.log.last_with_disks())[0] or epoch
 
     async def serving(self) -> None:
         report = self._generations.report()

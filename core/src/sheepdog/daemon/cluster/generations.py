@@ -24,6 +24,7 @@ from sheepdog.daemon.interfaces import Backend
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
+from sheepdog.model.findings import Finding
 from sheepdog.model.node import NodeId
 
 logger = logging.getLogger(__name__)
@@ -96,7 +97,7 @@ class Generations:
             grace_s=self._resume_after_s,
             restarted=self._restarted,
             awaits_disks=True,
-            disk_given_up=identity.disk_given_up,
+            disk_given_up=Finding.FEWER_DISKS in identity.found,
         )
 
     def greeting(self) -> Fields:
@@ -115,7 +116,8 @@ class Generations:
         self._serving = self._has_served = True
         self._ending = LEFT  # until its log has the epoch: it may have voted for epochs that it does not know yet
         self._reported = None
-        self.identity.disk_given_up &= self._state.lacks_disks
+        if not self._state.lacks_disks:
+            self.identity.found &= ~Finding.FEWER_DISKS
         await self._save(self._activity()._replace(incomplete=incomplete or self.identity.record.incomplete))
         if self._failure and self.identity.record.ending == SHUT_DOWN:
             raise ConfigError(self._failure)

@@ -72,6 +72,8 @@ class HostReports:
     def __init__(self, state: SheepState, ctime: int, seen: Mapping[str, Seen]) -> None:
         """:param seen: what this host has stored about the cluster ``ctime``."""
         self.members: dict[NodeId, Report] = {}
+        self.former_addresses: set[str] = set()
+        """Those whose directories have joined under another address. Only the first report of a host names it."""
         self._state = state
         self._ctime = ctime
         self._seen = dict(seen)
@@ -82,6 +84,11 @@ class HostReports:
         if self._state.ctime not in (0, self._ctime):
             self._ctime, self._seen = self._state.ctime, {}
         return self._seen
+
+    def admit(self, node: NodeId, report: Report) -> None:
+        """Records the report with which a member has joined."""
+        self.members[node] = report
+        self.former_addresses = (self.former_addresses | {report.former}) - {node.text, ""}
 
     def learn(self, address: str, seen: Seen) -> None:
         """Records that the host at ``address`` has reached at least this generation."""
@@ -121,7 +128,7 @@ class HostReports:
     def export(self) -> Fields:
         """The state for a joiner."""
         members = [{"node": node.pack(), "report": report.pack()} for node, report in self.members.items()]
-        return {"seen": self.pack_seen(), "members": members}
+        return {"seen": self.pack_seen(), "members": members, "former": sorted(self.former_addresses)}
 
     def restore(self, packed: Any) -> None:  # Any: what CBOR carries
         """Takes over what ``export`` made; ``None`` leaves no members.
@@ -132,6 +139,7 @@ class HostReports:
         if not isinstance(packed, dict):
             return
         self.merge_seen(packed.get("seen"))
+        self.former_addresses = set(map(str, messages.sequence(packed, "former"))) if "former" in packed else set()
         for entry in messages.sequence(packed, "members"):
             if not isinstance(entry, dict):
                 raise ProtocolError("the report of a member is malformed")

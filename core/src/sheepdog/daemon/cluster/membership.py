@@ -85,6 +85,11 @@ class Membership(Joining):
         """``hook(node)`` is called after an admitted member's ``Left`` was applied."""
         self._left_hooks.append(hook)
 
+    @property
+    def term(self) -> object | None:
+        """Identifies this sheep's membership from one admission to its end; ``None`` outside of any."""
+        return self._session if self.admitted else None
+
     async def reached(self, position: int) -> None:
         """Waits until this sheep has handled every event up to ``position``."""
         while self.done < position or not self.admitted:

@@ -10,7 +10,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 from zlib import crc32
 
@@ -20,7 +20,7 @@ from anyio.abc import TaskGroup
 from sheepdog.contracts.cluster import ClusterDriver, ClusterSession, Delivered, Event, Joined, Left
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.state import SheepState, always
-from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, SessionLost
+from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, SessionLost, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 
@@ -94,7 +94,13 @@ class SessionOwner(ABC):
                 await able()
             self._rejoins = False
             with anyio.CancelScope() as self._joining:
-                greeting, more = await self._prepare(again=joined)
+                try:
+                    greeting, more = await self._prepare(again=joined)
+                except StoreDeviceError:
+                    if not self.state.lacks_disks:
+                        raise
+                    await anyio.sleep(pause)  # a disk that had just returned has failed, and the node does without
+                    continue
             if self._joining.cancel_called:
                 continue
             since: float | None = None
@@ -272,6 +278,12 @@ class SessionOwner(ABC):
         """``status`` of ``driver_status``; empty without a session."""
         return {} if self._session is None else await self._session.status()
 
+    async def abstains(self) -> bool:
+        """See ``ClusterDriver.abstains``. A server that has a session has caught up."""
+        with suppress(ConfigError):
+            return self._session is None and await self._driver.abstains(self.state.me)
+        return False
+
     async def own_server(self) -> str | None:
         """See ``Greeting.server``."""
         try:
@@ -303,6 +315,17 @@ class SessionOwner(ABC):
         """As ``ClusterSession.expel``; does nothing without a session."""
         if self._session is not None:
             await self._session.expel(node, is_dead)
+
+    async def oust(self, node: NodeId, is_banned: Callable[[], Awaitable[bool]]) -> None:
+        """Ends the session of a node that must not be a member, and then this one, which depends on that node."""
+        if self._driver.expels:
+            with suppress(ClusterUnavailable, SessionLost):  # the next session meets that node again
+                await self.expel(node, is_banned)
+            self.rejoin()
+        elif self._tasks is not None:
+            logger.error("this sheep cannot join while %s runs; stop the sheep on that host", node.text)
+            self._give_up = True
+            self._tasks.cancel_scope.cancel()
 
     async def replace_server(self, old: str | None, new: str) -> str:
         """As ``ClusterSession.replace_server``."""

@@ -159,7 +159,39 @@ class GoodBlocksQuery(BlocksQuery):
     do = "good-blocks"
 
 
-def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlocksQuery | BlocksQuery:
+@dataclass(frozen=True)
+class StaleBlocksQuery(GoodBlocksQuery):
+    """As ``GoodBlocksQuery``, only for the stale versions that have all writes up to the epoch ``since``."""
+
+    do = "stale-blocks"
+    since: int
+
+
+@dataclass(frozen=True)
+class UnchangedQuery(BlocksQuery):
+    """Asks since which epoch these blocks of the node's live shard are unchanged."""
+
+    do = "unchanged"
+
+
+@dataclass(frozen=True)
+class MarksQuery(Query):
+    """Asks for the objects that the node had marked when it crashed (``disputed``)."""
+
+    do = "marks"
+
+
+@dataclass(frozen=True)
+class LastWritesQuery(Query):
+    """Asks for the writes to a replica that the node's log had when it crashed."""
+
+    do = "last-writes"
+    oid: int
+
+
+def unpack(
+    fields: Fields,
+) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlocksQuery | BlocksQuery | MarksQuery | LastWritesQuery:
     """The query that recovery has to answer. The census answers an ``ObjectsQuery``.
 
     :raises InvalidParameters: the query is unknown.
@@ -177,6 +209,10 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlo
     match fields.get("do"):
         case AllowanceQuery.do:
             return AllowanceQuery()
+        case MarksQuery.do:
+            return MarksQuery()
+        case LastWritesQuery.do:
+            return LastWritesQuery(within(fields.get("oid"), 0, 1 << 64))
         case RecordQuery.do:
             return RecordQuery(number("ctime"), number("since"))
         case ChangesQuery.do:
@@ -198,10 +234,12 @@ def unpack(fields: Fields) -> AllowanceQuery | RecordQuery | BatchQuery | BadBlo
         case BadBlocksQuery.do:
             oid, index = within(fields.get("oid"), 0, 1 << 64), within(fields.get("index"), -1, 32)
             return BadBlocksQuery(number("epoch"), oid, index, number("since"))
-        case BlocksQuery.do | GoodBlocksQuery.do:
+        case BlocksQuery.do | GoodBlocksQuery.do | StaleBlocksQuery.do | UnchangedQuery.do:
             oid, shards = within(fields.get("oid"), 0, 1 << 64), within(fields.get("shards"), 0, 32)
             blocks = [within(block, 0, 1 << 20) for block in messages.sequence(fields, "blocks")[:BLOCKS_MAX]]
-            kind = BlocksQuery if fields["do"] == BlocksQuery.do else GoodBlocksQuery
+            if fields["do"] == StaleBlocksQuery.do:
+                return StaleBlocksQuery(number("epoch"), oid, shards, blocks, number("since"))
+            kind = next(one for one in (BlocksQuery, GoodBlocksQuery, UnchangedQuery) if one.do == fields["do"])
             return kind(number("epoch"), oid, shards, blocks)
     raise InvalidParameters("unknown question of a census")
 

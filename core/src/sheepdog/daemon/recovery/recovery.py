@@ -19,9 +19,10 @@ In ``run``, ``planner`` performs the first two steps, ``fetch_loop`` the third a
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 
+import anyio
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import REPLICA, ShardKey
@@ -32,6 +33,7 @@ from sheepdog.daemon.objects.placement import SchemeOf
 from sheepdog.daemon.recovery import peer_queries
 from sheepdog.daemon.recovery.records.change_record import ChangeRecord, Logs
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.recovery.run.absent_data import AbsentData, HasData
 from sheepdog.daemon.recovery.run.allowance import Allowance, Answered
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.daemon.recovery.run.completion import Completion, Runner
@@ -58,10 +60,12 @@ from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.daemon.recovery.transfer.staging import Staging
 from sheepdog.daemon.state import OK
 from sheepdog.daemon.storage.absent_store import StoreAbsent
-from sheepdog.errors import RequestError, TransportError
+from sheepdog.errors import ClusterUnavailable, RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
+
+SAVE_S = 2.0
 
 
 async def _ring_or_none(ring_of: RingOf, epoch: int) -> Ring | None:
@@ -82,17 +86,21 @@ class Recovery:
         *,
         ring_of: RingOf,
         announce: Callable[[int], Awaitable[None]],
+        withdraw: Callable[[int], Awaitable[None]],
         inspect_all: InspectAll,
         answered: Answered = lambda: (0, 0.0),
         delay_s: float = 0.0,
         logs: Logs = tuple,
         confirm: Callable[[], Awaitable[None]] = checkpoint,
+        has_data: HasData = lambda *_: True,
+        former_addresses: Callable[[], Collection[str]] = tuple,
     ) -> None:
         """Builds the parts of recovery.
 
         :param gateway: returns the gateway, which is constructed later because it needs this object.
         :param ring_of: finds the ring of an earlier epoch.
         :param announce: broadcasts that this node has finished the recovery of an epoch.
+        :param withdraw: takes that back, in an epoch with a kept ring.
         :param delay_s: the grace period of a member that leaves.
         :param logs: as for ``ChangeRecord``.
         :param confirm: as for ``Sweeper``.
@@ -114,6 +122,7 @@ class Recovery:
         self._salvage = salvage = Salvage(shared, finder, references)
         standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)
         self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake, self._finish)
+        shared.disputed.request_resync = missing.request_resync
         patcher = Patcher(shared, finder, references, batches)
         resyncer = Resyncer(shared, missing, references, finder, patcher, salvage, inspect_all)
         self.resyncer = None if shared.is_gateway else resyncer
@@ -128,14 +137,17 @@ class Recovery:
         self._passes = passes = Passes(shared, missing, batches, marker, crowding)
         self._catch_up = catch_up = CatchUp(shared, marker, self._copier, missing, passes, own_ring, purger.make_room)
         self._returning = returning = Returning(shared, marker, catch_up, own_ring)
-        self._saved = saved = SavedProgress(shared, returning, marker)
+        self._saved = saved = SavedProgress(shared, marker)
+        self.absent_data = absent_data = AbsentData(shared, own_ring, has_data, former_addresses)
         self._planner = planner = Planner(
             shared, causes, run, marker, catch_up, lister, missing, references, crowding, deferral, passes, finder.ring
         )
-        self._fetch_loop = loop = FetchLoop(shared, causes, run, missing, passes, deferral, purger, catch_up, announce)
+        self._fetch_loop = loop = FetchLoop(
+            shared, causes, run, missing, passes, deferral, purger, catch_up, announce, withdraw
+        )
         self._completion = completion = Completion(
-            shared, causes, run, saved, planner, missing, deferral, marker, purger, announce, self.volume_deleted,
-            lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
+            shared, causes, run, saved, planner, missing, deferral, marker, purger, absent_data, announce,
+            self.volume_deleted, lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
         )  # fmt: skip
         self._runner = Runner(shared, causes, run, planner, loop, completion, missing)
 
@@ -148,13 +160,20 @@ class Recovery:
         self.throttle, self.set_throttle, self.hurried = self.pace.throttle, self.pace.set_throttle, self.pace.hurried
         self.retire_all, self.retire_outdated = returning.retire_all, returning.retire_outdated
         self.note_retired, self.data_lost = returning.note_retired, saved.data_lost
-        self.disks_given_up, self.awaited = saved.disks_given_up, deferral.awaited
+        self.disks_absent, self.disks_in_use, self.awaited = saved.disks_absent, saved.disks_in_use, deferral.awaited
+        self.last_valid = returning.last_valid
         self.vids_with_objects = lister.vids_with_objects
         self.maintenance_changed, self.completed = loop.maintenance_changed, completion.completed
+        self.withdrawn = completion.withdrawn
         self.run, self.stale, self.is_in_maintenance = self._runner.run, shared.index, deferral.is_in_maintenance
 
     async def _announce(self, broadcast: Callable[[int], Awaitable[None]], epoch: int) -> None:
-        """A node without its disks has nothing to recover, but that ends no epoch that counts on them."""
+        """A node without its disks has nothing to recover, but that ends no epoch that counts on them.
+
+        Nor does a recovery from before an outage, which has not listed the epoch that the node has adopted since.
+        """
+        if self._state.status is not OK:
+            raise ClusterUnavailable("the cluster is not running")
         if self._state.lacks_disks and self._state.me.id in self._state.ring.present:
             raise StoreAbsent
         await broadcast(epoch)
@@ -169,7 +188,8 @@ class Recovery:
     def status(self) -> RecoveryStatus:
         """The status of the current recovery. One that has made its list and is switched off does not count."""
         if not self._run.active:
-            return RecoveryStatus(unfinished=bool(self.missing.in_vain), misplaced=len(self._planner.stranded))
+            unfinished = bool(self.missing.in_vain or self._run.gap)
+            return RecoveryStatus(unfinished=unfinished, misplaced=len(self._planner.stranded))
         if self._run.phase == PREPARING:  # the counts are still those of the former recovery
             return RecoveryStatus(True, PREPARING, unfinished=True)
         if self._run.phase == RECOVERING and (self._state.recovery_disabled or self._run.held):
@@ -184,12 +204,20 @@ class Recovery:
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """Starts a recovery because the volume's replica count has changed."""
         if after < before and self.shared.has_disks:
-            self._marker.add((vid, after))
+            self._marker.add({vid: after})
             self._record.copies_lowered()
             self._saved.save_soon()
         self.shared.standby.copies_changed(vid, before)
         self.shared.replicas.lose_standby("a replica count has changed")  # no record covers the objects that this moves
         self.membership_changed(self._state.ring, False)
+
+    async def note_lowered(self, copies: Mapping[int, int]) -> None:
+        """See ``interfaces.Recovery``."""
+        if self.shared.has_disks:
+            self._marker.add(copies, lifted=True)
+            self._saved.save_soon()
+            with anyio.move_on_after(SAVE_S):  # the events of the cluster must not wait for a full disk
+                await self.shared.save()
 
     def volume_deleted(self) -> None:
         """Schedules a sweep for orphans, and recovers again if missing shards belonged to a deleted volume."""
@@ -235,7 +263,6 @@ class Recovery:
         self._marker.add(lifted=lifted)
         if self._marker.blocks:
             self._spawn(self._runner.open_gate, self._marker)
-        self._returning.lossy_before = None
         self.shared.divergent.pinned = frozenset()
 
     def resumed(self) -> None:
@@ -285,9 +312,10 @@ class Recovery:
         return self.shared.progress.clean_epoch
 
     def facts(self) -> Fields:
-        """For health: the ``State`` of the replicas (empty on a gateway), and whether they wait for space."""
+        """For health: the ``State`` of the replicas (empty on a gateway), whether they wait for space, and ``gap``."""
         no_room = bool(self.missing.no_room) or self._catch_up.lacks_room
-        return {"replicas": "" if self.shared.is_gateway else str(self.shared.replicas.now), "no_room": no_room}
+        replicas = "" if self.shared.is_gateway else str(self.shared.replicas.now)
+        return {"replicas": replicas, "no_room": no_room, "gap": self._run.gap or ""}
 
     def whole(self) -> bool:
         """Whether the current epoch is clean, and this node is neither recovering nor missing a shard."""
@@ -301,7 +329,7 @@ class Recovery:
         self._completion.clear()
         self.missing.todo, self.missing.in_vain = {}, {}
         self._causes.pending, self._causes.doubts_over = None, self._causes.doubts
-        self._run.active = False
+        self._run.active, self._run.gap = False, None
         self.finder.forget_rings()
         self.stale.forget()
         self.shared.replicas.move(ABSENT, "the cluster is being formatted")
@@ -350,7 +378,7 @@ class Recovery:
 
     def lost_disk(self) -> None:
         """Records the loss of a disk, after which the lack of a shard here proves nothing up to this epoch."""
-        self.shared.progress.lossy = self._state.epoch
+        self.shared.progress.lose(self._state.epoch)
         self._saved.save_soon()
         self.disks_changed()
 
@@ -377,8 +405,12 @@ class Recovery:
         match query := peer_queries.unpack(question):
             case peer_queries.AllowanceQuery():
                 return self._allowance.answer()
+            case peer_queries.UnchangedQuery():
+                return self._record.answer_unchanged(query)
             case peer_queries.BadBlocksQuery() | peer_queries.BlocksQuery():
                 return await self._salvage.answer(query)
+            case peer_queries.MarksQuery() | peer_queries.LastWritesQuery():
+                return self.shared.disputed.answer(query)
             case peer_queries.ChangedBlocksQuery():
                 return await self._copier.answer(query)
             case peer_queries.ChangesQuery():

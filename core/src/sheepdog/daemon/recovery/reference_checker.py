@@ -122,9 +122,13 @@ class ReferenceChecker(Part):
         return False
 
     def _leave_out(self, heir: int, past: set[int]) -> None:
-        """Skips the children of a snapshot that does not reference the object, since they began with its fixed map."""
+        """Skips the children of a snapshot that does not reference the object, since they began with its fixed map.
+
+        A deletion clears that map. The table has no name for a snapshot that was deleted while its map was read, nor
+        for a deleted one whose inode was absent when the cluster started (``vid_rows.kept``).
+        """
         state = self._state.vdis.get(heir)
-        if state is not None and state.snapshot:
+        if state is not None and state.snapshot and state.name:
             past.add(heir)
 
     async def _names(self, volume: int, oid: int, *, hyper: bool = True) -> bool:

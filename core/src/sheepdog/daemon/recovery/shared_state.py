@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -14,6 +14,7 @@ from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.interfaces import Awaited, Spawn
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.disputed import DisputedObjects
 from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.records.notes import Notes, Progress
 from sheepdog.daemon.recovery.records.versions import StaleIndex, VersionReader
@@ -97,6 +98,7 @@ class RunState:
     :param held: some node lacks the space for its objects (``Lister.overfull``).
     :param waiting_for: the absent nodes, while only deferred shards are left.
     :param deleted_meanwhile: a volume was deleted during this recovery.
+    :param gap: why it has ended without an announcement (``absent_data``).
     """
 
     active: bool = False
@@ -105,10 +107,11 @@ class RunState:
     held: bool = False
     waiting_for: tuple[Awaited, ...] = ()
     deleted_meanwhile: bool = False
+    gap: str | None = None
 
     def begin(self) -> None:
         """Starts a recovery, which replaces a running one."""
-        self.active, self.phase, self.held, self.waiting_for = True, PREPARING, False, ()
+        self.active, self.phase, self.held, self.waiting_for, self.gap = True, PREPARING, False, (), None
 
 
 class StagedShards:
@@ -129,6 +132,7 @@ class SharedState:
     :param wildcard: the first recovery accepts the newest version on any member, even if it is doubtful.
     :param is_gateway: the node never has disks, and ``shards`` has an absent store.
     :param requests: as for ``Pace``.
+    :param awaited_disks: the ids of the absent disks that the operator has not given up.
     """
 
     state: SheepState
@@ -146,6 +150,7 @@ class SharedState:
     is_gateway: bool = False
     requests: Callable[[], int] = int
     disks: int = 1
+    awaited_disks: Callable[[], Collection[str]] = tuple
 
     def __post_init__(self) -> None:
         self.parallel = PARALLEL_PER_DISK * max(1, self.disks)
@@ -154,7 +159,8 @@ class SharedState:
         self.index = StaleIndex(lambda: self.shards.store)
         self.reader = VersionReader(lambda: self.shards.store, self.index)
         self.writer = ShardWriter(self.state, self.shards, self.batcher)
-        self.unproven = UnprovenReplicas(self.shards, self.placer, self.divergent)
+        self.disputed = DisputedObjects(self.state, self.placer, self.divergent, self.ask, self.spawn)
+        self.unproven = UnprovenReplicas(self.shards, self.placer, self.divergent, self.disputed)
         self.progress = Progress()  # becomes ``notes.progress`` once that is known to belong to this cluster
         self.removed_nodes = frozenset[str]()
         """The addresses of the nodes that the operator has removed. Recovery does not wait for their shards."""
@@ -171,6 +177,12 @@ class SharedState:
     def has_disks(self) -> bool:
         """False on a gateway, and while a storage node lacks its disks."""
         return not (self.is_gateway or self.state.lacks_disks)
+
+    @property
+    def awaits_disk(self) -> bool:
+        """Whether an absent disk may return with shards that the cluster needs."""
+        absent = self.progress.absent
+        return bool(absent) and not absent.keys().isdisjoint(self.awaited_disks())
 
     def takes(self, key: ShardKey) -> bool:
         """Whether a shard that is fetched now is put on standby."""

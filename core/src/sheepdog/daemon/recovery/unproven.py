@@ -17,13 +17,15 @@ from __future__ import annotations
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.disputed import DisputedObjects
 from sheepdog.daemon.storage.shards import Shards
 
 
 class UnprovenReplicas:
     """Contains the objects whose local replica may lack an acknowledged write."""
 
-    def __init__(self, shards: Shards, placer: Placer, divergent: DivergentObjects) -> None:
+    def __init__(self, shards: Shards, placer: Placer, divergent: DivergentObjects, disputed: DisputedObjects) -> None:
+        self._disputed = disputed
         self._shards = shards
         self._placer = placer
         self._divergent = divergent
@@ -33,17 +35,21 @@ class UnprovenReplicas:
         return self._proven is not None and oid not in self._proven
 
     def doubt_all(self, doubts: bool) -> None:
-        """Begins or ends the doubt."""
+        """Begins or ends the doubt. It follows the beginning and the end of a dispute too."""
         self._proven = set() if doubts else None
-        self._shards.withholds = self._withholds if doubts else None
+        self._shards.withholds = self._withholds if doubts or self._disputed.is_on else None
+        self._shards.is_unproven = doubts
 
     def resynced(self, oid: int) -> None:
         """Records that the local replica has won a resync, or was replaced in one."""
+        self._disputed.decide(oid)
         if self._proven is not None:
             self._proven.add(oid)
 
     def _withholds(self, key: ShardKey) -> bool:
         """If so, it has the object resynced."""
+        if self._disputed.withholds(key):
+            return True
         if key.index != REPLICA or key.oid not in self:
             return False
         placement = self._placer.placement(key.oid)

@@ -76,7 +76,7 @@ class Inspector:
         try:
             verdict = await self._verify(self._shards, key)
             digest = await self._executor.run(partial(store.stored_digest, key))
-            return Inspection(verdict, digest, self._shards.withholds is not None)
+            return Inspection(verdict, digest, self._shards.is_unproven)
         except ObjectNotFound:
             return Inspection(Verdict.MISSING)
         except StoreDeviceError as error:

@@ -34,6 +34,7 @@ class Answer:
     suspect: bool = False  # ``Progress.doubted``; or no bytes of a live shard that is among ``Shards.suspects``
     bad: BadBlocks = field(default_factory=dict)  # the blocks that the content lacks, if ``salvage`` has asked
     divergent: bool = False  # with ``bad``: the node has marked the object for a resync
+    awaits_disk: bool = False  # without content: up to ``lossy``, an absent disk of the node may have the shard
 
     @property
     def is_intact(self) -> bool:

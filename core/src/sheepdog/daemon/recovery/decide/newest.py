@@ -6,7 +6,8 @@ whose epoch is e or later, and the first answer is the newest version. The searc
 the object was not changed in this one, which a node proves by being present and having no shard. If all replica nodes
 of an epoch are absent, they may have newer data than any that can be found, so the result is *doubtful*: older versions
 must be neither served nor deleted until one of these nodes returns. If the operator has removed them all, their writes
-are given up and the search continues, unless it would mix shards from before and after them.
+are given up and the search continues, unless it would mix shards from before and after them. A member that lacks the
+shard counts as absent in the epochs in which it has used a disk that is absent now.
 
 The stale replicas of one epoch may differ by an interrupted write, and no resync follows. All nodes must therefore take
 the same one, so the search waits for a silent node that comes earlier.
@@ -122,12 +123,14 @@ class _Walk:
         self._away: dict[NodeId, int] = {}  # erasure coding only: the first later epoch without that member
         self._answers: dict[tuple[NodeId, int], Answer] = {}  # the last answers, by node and index
         self._absent: set[NodeId] = set()
+        self._disks: dict[NodeId, int] = {}  # the members whose absent disks may have a shard, and up to which epoch
         self._removed_in = 0
         self.passed_over = False
 
     def steps(self) -> Steps:
         search, found, later = self._search, self._found, self._search.ring
         fellows: Set[NodeId] | None = None  # the members of the last clean epoch
+        unproven = 0  # an epoch that only a record has let pass; its absent nodes may have the shards that are lacking
         for epoch in range(search.epoch, search.first_epoch - 1, -1):
             if (ring := (yield AskRing(epoch))) is None:
                 if self._only_absent_nodes_know(epoch, later):
@@ -148,11 +151,14 @@ class _Walk:
             if len(found.parts) >= search.need:
                 found.silent = frozenset()
                 return found
-            absent = set(positions.values()) - self._present
+            absent = {one for one in positions.values() if one not in self._present or epoch <= self._disks.get(one, 0)}
             self._absent |= absent
-            is_unchanged = is_unchanged or (yield from self._ask_records(epoch, positions))
-            if not is_unchanged and not self._gives_up_writes(epoch, absent):
+            if not is_unchanged and (yield from self._ask_records(epoch, positions)):
+                unproven = unproven or epoch * bool(absent)
+            elif not is_unchanged and not self._gives_up_writes(epoch, absent):
                 break
+        if unproven:
+            self._doubt(unproven)
         found.doubtful = found.doubtful or found.corrupt
         found.awaited = frozenset(one for one in self._absent if found.doubtful and one.text not in search.removed)
         return found
@@ -200,6 +206,7 @@ class _Walk:
                 continue
             elif answer.content is None:
                 is_unchanged |= epoch > answer.lossy
+                self._disks[node] = answer.lossy * answer.awaits_disk
             elif search.is_replica and answer.version < LIVE and any(one in found.silent for _, one in turns[:turn]):
                 return False
             elif (

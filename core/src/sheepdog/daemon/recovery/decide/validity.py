@@ -49,7 +49,7 @@ def keeps_all(node: NodeId, rings: Iterable[Ring], policies: Collection[int], wi
             continue
         # An epoch with the same storage nodes may have changed the redundancy of a volume.
         moved = None if before.places is now.places else moves(before.plain, now.plain, widths)
-        coded = not all(follows_kept_ring(policy, now.kept_zones) for policy in policies if policy)
+        coded = any(policies)  # also under a kept ring, which does not place the attributes
         if moved is None or any(
             node in old and (node not in new or (coded and old.index(node) != new.index(node))) for old, new in moved
         ):

@@ -137,7 +137,7 @@ def _source(node: StoppedNode) -> Source:
     if progress.ctime != node.ctime:
         # Without that file, only the shards that have belonged here since the last clean epoch count.
         checked = node.epoch if node.host is None else node.host.last_clean_epoch
-        progress = Progress(retired=checked, lossy=node.epoch)
+        progress = Progress(retired=checked, lost=node.epoch)
     return Source(node, found, progress, read_marks(node.base), dated=node.one_age)
 
 

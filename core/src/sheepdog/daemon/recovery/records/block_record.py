@@ -111,6 +111,11 @@ class BlockRecord:
         self._size -= len(dropped.changes)
         self._missing, self.has_overflowed = _Period(dropped.number, dropped.epoch), True
 
+    def last_change(self, oid: int, block: int) -> int:
+        """The last epoch in which that block may have changed."""
+        periods = chain((self._open,), reversed(self._periods), reversed(self._merged.values()))
+        return next((one for one in periods if one.changes.get(oid, 0) >> block & 1), self._missing).epoch
+
     def page(self, since: int, after: int) -> tuple[Changes, int] | None:
         """The first changes that an asker lacks, and the number of their last period; ``None`` if some are not here.
 

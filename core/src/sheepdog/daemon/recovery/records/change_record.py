@@ -22,7 +22,7 @@ from typing import TypeAlias
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.recovery.peer_queries import ChangesQuery, RecordQuery
+from sheepdog.daemon.recovery.peer_queries import ChangesQuery, RecordQuery, UnchangedQuery
 from sheepdog.daemon.recovery.records.block_record import WHOLE, BlockRecord, blocks_of
 from sheepdog.daemon.recovery.records.groups import Bitmaps, add_to, bitmaps_of
 from sheepdog.daemon.recovery.shared_state import SharedState
@@ -166,6 +166,16 @@ class ChangeRecord:
             if epoch > since:
                 add_to(changed, one.changed)
         return changed
+
+    def answer_unchanged(self, query: UnchangedQuery) -> Fields:
+        """For each block, the last epoch in which it may have changed here. Empty if the record cannot tell."""
+        self._collect()
+        blocks, locator, oid = self._blocks, self._shared.placer.locator, query.oid
+        if blocks is None or query.epoch != self._state.epoch or (index := locator(self._state.ring)(oid)) is None:
+            return {}
+        missed = (epoch for epoch, one in self._epochs.items() if one.lowered or locator(one.ring)(oid) != index)
+        first = max(missed, default=min(self._epochs))
+        return {"since": [max(first, blocks.last_change(oid, block)) for block in query.blocks]}
 
     def answer_blocks(self, query: ChangesQuery) -> Fields:
         """The next changed ``blocks``, or whole ``objects``. ``after`` is left out if the record cannot tell.

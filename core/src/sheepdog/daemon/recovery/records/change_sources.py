@@ -43,7 +43,7 @@ class Missed(NamedTuple):
 
 
 async def changed_in_absence(
-    ask: Ask, shared: SharedState, me: Node, members: Sequence[Node], *, last: int, joined: int, lossy: int
+    ask: Ask, shared: SharedState, me: Node, members: Sequence[Node], *, last: int, joined: int
 ) -> Missed | None:
     """What this node has missed; ``None`` if any of its shards may be outdated.
 
@@ -51,11 +51,10 @@ async def changed_in_absence(
     :param last: the last epoch in which this node was a member.
     :param joined: the epoch in which it is a member again, or 0 before the join. Each node answers only when it has
         reached that epoch, so that no later change can miss this node.
-    :param lossy: as ``Progress.lossy``, for the disks that the node has now.
     """
     progress = shared.notes.progress
     since = min(last, progress.retired)  # shards that were not checked against an epoch may have missed its changes
-    if not since or lossy >= since:
+    if not since or progress.lost >= since:  # an absent disk does not affect the others
         return None
     others = [node for node in members if node.vnodes and node.zone != me.zone]
 

@@ -10,7 +10,8 @@ killed process. Only a node with durable writes flushes the marks, and it does s
 
 The marks lie in two halves. While one takes new marks, the other keeps those of the previous period. When a period
 ends, the older half is rewritten with the objects that still have writes in flight, and takes the new marks from then
-on. So a mark outlasts its write, and the end of a write need not remove one.
+on. So a mark outlasts its write, and the end of a write need not remove one. A half also has the oid 0 as its *tag*, so
+that its count is 0 only in a damaged file.
 
 ``recovery.removed`` lists the objects that were removed since the last clean epoch. An absent node may still have them,
 and they must not come back with it. The next clean epoch empties the list.
@@ -28,12 +29,19 @@ import os
 import threading
 import zlib
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import chain, islice
 from struct import Struct
 
 from sheepdog.daemon.objects.divergent import Marks
-from sheepdog.daemon.storage.manifest import ACTIVE_FILE, INTENTS_FILE, RECOVERY_STATE, REMOVED_FILE
+from sheepdog.daemon.storage.manifest import (
+    ACTIVE_FILE,
+    INTENTS_FILE,
+    MARKS_HALF_BYTES,
+    RECOVERY_STATE,
+    REMOVED_FILE,
+)
 from sheepdog.daemon.storage.write_cache import INTENTS_BYTES
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.toolkit.directories import path_exists, sync_directory
@@ -42,7 +50,7 @@ from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
 logger = logging.getLogger(__name__)
 
-MARKS_MAX = 1 << 16  # per half; far above what can be in flight
+MARKS_MAX = MARKS_HALF_BYTES // 8 - 1  # per half; far above what can be in flight
 REMOVALS_MAX = 1 << 20  # entries; half of them for distinct objects, the rest for updates
 _WORD = Struct("<Q")
 _REMOVAL = Struct("<QQ")  # the oid, and the epoch of its removal or 0 if it was created again
@@ -50,12 +58,22 @@ _CHECK = Struct("<I")  # of one removal; 0 if an earlier release has written it
 # After the count and the entries, where earlier releases truncate the file.
 _CHECKS_AT = _REMOVAL.size * (1 + REMOVALS_MAX)
 _REMOVED_BYTES = _CHECKS_AT + _CHECK.size * REMOVALS_MAX
-_HALF_BYTES = 8 * (1 + MARKS_MAX)  # a count and the oids
 REMOVED_BYTES_MIN = 64 << 10  # so much of the list of removals is preallocated
 
 
 def _check(oid: int, epoch: int) -> int:
     return zlib.crc32(_REMOVAL.pack(oid, epoch))
+
+
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """The last epoch in which a node has used a disk, and the fields of its ``Progress`` at that time."""
+
+    last: int
+    retired: int = 0
+    standby: int = 0
+    standby_zones: int = 0
+    lowered: list[list[int]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -65,7 +83,10 @@ class Progress:
     :param ctime: of the cluster that this state belongs to.
     :param clean_epoch: the last epoch in which all members finished recovery.
     :param retired: the store is checked up to this epoch: every shard that one of them excludes is marked stale.
-    :param lossy: shards that were stored here up to this epoch may be gone, because a disk was lost.
+    :param lost: shards that were stored here up to this epoch may be gone for good.
+    :param is_restored: recovery has made up for that loss.
+    :param absent: by their ids, the disks without which the node has continued since its last clean epoch. The
+        dictionary is replaced and never changed, like ``lowered``.
     :param disabled: recovery is switched off for the cluster.
     :param clean_epoch_of: by node, the last clean epoch of which it was a member. It had handed over all that it held
         before that epoch.
@@ -82,7 +103,9 @@ class Progress:
     ctime: int = 0
     clean_epoch: int = 0
     retired: int = 0
-    lossy: int = 0
+    lost: int = 0
+    is_restored: bool = True
+    absent: dict[str, Absence] = field(default_factory=dict)
     disabled: bool = False
     disks: list[str] = field(default_factory=list)
     clean_epoch_of: dict[str, int] = field(default_factory=dict)
@@ -92,6 +115,24 @@ class Progress:
     unproven: bool = False
     doubted: int = 0
     proven: int = 0
+
+    @property
+    def lossy(self) -> int:
+        """Up to this epoch, the lack of a shard here proves nothing."""
+        return max(self.lost, self.unrestored_until) if self.absent else self.lost
+
+    @property
+    def unrestored_until(self) -> int:
+        """The last epoch of a loss or an absent disk for which recovery has yet to make up, or 0."""
+        return max((0 if self.is_restored else self.lost, *(disk.last for disk in self.absent.values())))
+
+    def lose(self, epoch: int) -> None:
+        """Records that shards which were stored here up to that epoch may be gone for good."""
+        self.lost, self.is_restored = max(self.lost, epoch), False
+
+    def restored(self) -> None:
+        """Records that the cluster needs nothing that this node has lost, or has on absent disks."""
+        self.lost, self.is_restored, self.absent = self.lossy, True, {}
 
     def was_torn(self, removed: Container[str]) -> bool:
         """Whether a node that may have the write of a torn record has yet to compare its replicas with ours."""
@@ -189,13 +230,16 @@ def read_progress(base: str) -> Progress:
         found = json.loads(read_state_file(base, RECOVERY_STATE) or b"{}")
         known = {name: found[key] for name, key in _STORED_KEYS.items() if key in found}
         disks = known.pop("disks", [])
+        absent = {disk: Absence(**its) for disk, its in dict(known.pop("absent", {})).items()}
+        if "lost" not in found and "lossy" in found:  # release 1.5 and earlier ones know one kind of loss
+            known["lost"], known["is_restored"] = found["lossy"], found["lossy"] < max(known.get("clean_epoch", 0), 1)
         clean_epoch_of = dict(known.pop("clean_epoch_of", {}))
         lowered = [[epoch, vid, copies] for epoch, vid, copies in known.pop("lowered", [])]
         if not all(isinstance(value, int) for value in chain(known.values(), clean_epoch_of.values(), *lowered)):
             raise ValueError("not a number")
         if not (isinstance(disks, list) and all(isinstance(path, str) for path in disks)):
             raise ValueError("not a list of disks")
-        return Progress(**known, disks=disks, clean_epoch_of=clean_epoch_of, lowered=lowered)
+        return Progress(**known, disks=disks, absent=absent, clean_epoch_of=clean_epoch_of, lowered=lowered)
     except (OSError, ValueError, TypeError) as error:
         logger.warning("%s is ignored: %s", os.path.join(base, RECOVERY_STATE), error)
     return Progress()
@@ -205,13 +249,13 @@ def read_marks(base: str) -> frozenset[int] | None:
     """As ``recall``, for a stopped node; ``None`` if the file is not whole. Changes nothing."""
     try:
         with open(os.path.join(base, ACTIVE_FILE), "rb") as file:
-            data = file.read(2 * _HALF_BYTES)
+            data = file.read(2 * MARKS_HALF_BYTES)
     except OSError:
         return None
-    if len(data) < 2 * _HALF_BYTES:
+    if len(data) < 2 * MARKS_HALF_BYTES:
         return None
-    halves = (memoryview(data)[at : at + _HALF_BYTES].cast("Q") for at in (0, _HALF_BYTES))
-    return frozenset(oid for half in halves for oid in half[1 : 1 + min(half[0], MARKS_MAX)])
+    halves = (memoryview(data)[at : at + MARKS_HALF_BYTES].cast("Q") for at in (0, MARKS_HALF_BYTES))
+    return frozenset(oid for half in halves for oid in half[1 : 1 + min(half[0], MARKS_MAX)]) - {0}
 
 
 class FileNotes(Notes):
@@ -230,7 +274,7 @@ class FileNotes(Notes):
         self._turns = self._flushed_turns = 0
         self.progress = read_progress(base)
         self._reserve = reserve or Reserve(base)
-        self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * _HALF_BYTES)
+        self._active = NoteFile(os.path.join(base, ACTIVE_FILE), 2 * MARKS_HALF_BYTES)
         self._removed = NoteFile(os.path.join(base, REMOVED_FILE), _REMOVED_BYTES, reserved=REMOVED_BYTES_MIN)
         self._intents_path = os.path.join(base, INTENTS_FILE)
         self._intent_file = NoteFile(self._intents_path, INTENTS_BYTES) if path_exists(self._intents_path) else None
@@ -245,8 +289,12 @@ class FileNotes(Notes):
             else:
                 self.removed.pop(oid, None)
         for half in (0, 1):
-            (count,) = _WORD.unpack(self._active.read(half * _HALF_BYTES, 8))
+            (count,), (first,) = _WORD.iter_unpack(self._active.read(half * MARKS_HALF_BYTES, 16))
             self._counts[half] = min(count, MARKS_MAX)
+            if not count or (count == 1 and first):  # a count of 1 stands for the tag alone
+                self._add_mark(half, 0)
+        with suppress(StoreError):  # the first write meets the error again
+            self._active.flush()
 
     def save(self) -> None:
         # Two threads may save at once, and the older state must not be written last.
@@ -254,7 +302,9 @@ class FileNotes(Notes):
             self._save()
 
     def _save(self) -> None:
-        data = json.dumps({_STORED_KEYS[name]: value for name, value in asdict(self.progress).items()}).encode()
+        progress = replace(self.progress)  # the event loop may change it meanwhile
+        stored = {_STORED_KEYS[name]: value for name, value in asdict(progress).items()}
+        data = json.dumps(stored | {"lossy": progress.lossy}).encode()  # for the way back to release 1.5
         try:
             self._reserve.use(lambda: write_state_file(self._base, RECOVERY_STATE, data))
         except OSError as error:
@@ -263,18 +313,20 @@ class FileNotes(Notes):
     def recall(self) -> list[int]:
         found: set[int] = set()
         for half in (0, 1):
-            start = half * _HALF_BYTES + 8
+            start = half * MARKS_HALF_BYTES + 8
             words = self._active.read(start, 8 * self._counts[half])
             found.update(oid for (oid,) in _WORD.iter_unpack(words))
         return sorted(found - {0})  # zeros lie behind the marks, where a damaged count reaches
 
     def mark(self, oid: int) -> None:
-        half = self._current
+        self._add_mark(self._current, oid)
+
+    def _add_mark(self, half: int, oid: int) -> None:
         count = self._counts[half]
         if count == MARKS_MAX:
             logger.error("more than %d objects change at once, oid=%016x is not marked", MARKS_MAX, oid)
             return
-        at = half * _HALF_BYTES
+        at = half * MARKS_HALF_BYTES
         # Write the count last, so that a kill in between leaves a valid list.
         if self._active.write(at + 8 + 8 * count, _WORD.pack(oid)):
             self._active.write(at, _WORD.pack(count + 1))
@@ -282,11 +334,11 @@ class FileNotes(Notes):
 
     def turn(self, active: Iterable[int]) -> None:
         self._current = half = self._current ^ 1
-        oids = list(active)[:MARKS_MAX]
-        if not oids and not self._counts[half]:
+        oids = [0, *active][:MARKS_MAX]
+        if len(oids) == self._counts[half] == 1:
             return
-        at = half * _HALF_BYTES
-        self._active.write(at, _WORD.pack(0))
+        at = half * MARKS_HALF_BYTES
+        self._active.write(at, _WORD.pack(1))
         self._active.write(at + 8, b"".join(map(_WORD.pack, oids)))
         self._active.write(at, _WORD.pack(len(oids)))
         self._counts[half] = len(oids)

@@ -26,6 +26,7 @@ T = TypeVar("T")
 # the request's flag (``WITHOUT_ZEROS``, ``ASKER_COMPARES``, ``BLOCK_HASHES``).
 VERSION = Struct("<4xIIIIHHI")
 SUSPECT = 2  # in the field "unverified", see ``Answer.suspect``
+AWAITS_DISK = 3  # in that field of a reply without data, see ``Answer.awaits_disk``
 
 
 class StaleIndex:

@@ -13,6 +13,7 @@ so the node repeats what it has copied since that source's last answer.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -40,7 +41,8 @@ logger = logging.getLogger(__name__)
 PAUSE_S = 0.1  # between two rounds
 RETRY_S = 1.0
 SHORT_S = 0.25  # after a round as short as this, the node is ready to serve
-ROUNDS_MAX = 8  # or after so many, if guests write faster than it copies
+SHRUNK = 0.9  # or if it is no shorter than this part of the one before: guests write as fast as the node copies
+ROUNDS_MAX = 8  # or after so many
 BATCH_BLOCKS = 256  # that are copied at once
 LAST_BLOCKS_MAX = 4096  # that requests wait for; with more, replicas are marked stale, and fetched when they are needed
 PARALLEL = 2  # fetches of whole replicas
@@ -69,6 +71,7 @@ class CatchUp(Part):
         self._working = anyio.Lock(fast_acquire=True)
         self._following = False
         self._rounds_left = 0
+        self._round_s = math.inf  # the duration of the last round, if the node had all its objects then
         self.lacks_room = False
         """The last round has found no space. The node is not ready then, however long that takes."""
 
@@ -95,6 +98,7 @@ class CatchUp(Part):
         progress = self._shared.notes.progress
         progress.standby, progress.standby_zones = valid, zones
         self._sources, self._behind, self._rounds_left = sources, {}, ROUNDS_MAX
+        self._round_s = math.inf
         self._standby.begin(ring, zones)
         if self._replicas.now not in OUTSIDE:  # a node that returns gets that state when it joins
             self._replicas.move(STANDBY, "the node is sick" if self._is_sick() else "the node prepares for new shards")
@@ -154,6 +158,7 @@ class CatchUp(Part):
                     self.lacks_room = error.result == Result.NO_SPACE
                     # The last round can do without the blocks of a silent node, but not without space.
                     self._rounds_left = ROUNDS_MAX if self.lacks_room else max(self._rounds_left - 1, 0)
+                    self._round_s = math.inf
                     await anyio.sleep(ROOM_RETRY_S if self.lacks_room else RETRY_S)
                 await anyio.sleep(PAUSE_S)
         finally:
@@ -171,11 +176,11 @@ class CatchUp(Part):
         await for_each(wanted, self._missing.bring, at_once=PARALLEL)
         if any(key not in self._missing.todo and self._shared.takes(key) for key in self._missing.no_room):
             raise StoreFull("no space for the standby shards")
-        is_short = self._clock.monotonic() - began_s < SHORT_S
+        before_s, self._round_s = self._round_s, self._clock.monotonic() - began_s
         if self._passes.is_running:  # its fetches hold changes back, and take a part of the allowed rate
-            self._rounds_left = ROUNDS_MAX
+            self._rounds_left, self._round_s = ROUNDS_MAX, math.inf
         else:
-            self._rounds_left = 0 if is_short else max(self._rounds_left - 1, 0)
+            self._rounds_left = max(self._rounds_left - 1, 0) if SHORT_S <= self._round_s < SHRUNK * before_s else 0
 
     async def _pull(self) -> bool:
         """Adds the new changes to ``_behind``. False if too many records are missing."""
@@ -259,7 +264,7 @@ class CatchUp(Part):
                 if (ring := await self._ring_of(progress.retired)) is not None:
                     standby.begin(ring, progress.standby_zones)
                 else:  # replicas that it has served may then get too old an epoch
-                    progress.lossy = max(progress.lossy, self._state.epoch)
+                    progress.lose(self._state.epoch)
             logger.info("the standby shards may have missed any write, and are compared with the others")
             await self._marker.retire(lambda key: progress.standby if key in standby else None)
         else:

@@ -9,6 +9,7 @@ from functools import partial
 
 import anyio
 
+from sheepdog.daemon.recovery.run.absent_data import AbsentData
 from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.fetch_loop import FetchLoop
 from sheepdog.daemon.recovery.run.lister import LIST_RETRY_S
@@ -23,6 +24,7 @@ from sheepdog.model.node import NodeId
 
 logger = logging.getLogger(__name__)
 RETRY_S = 0.5
+GAP_POLL_S = 2.0
 
 
 @dataclass(eq=False, repr=False)
@@ -42,6 +44,7 @@ class Completion(Part):
     _deferral: Deferral
     _marker: StaleMarker
     _purger: Purger
+    _absent_data: AbsentData
     _announce: Callable[[int], Awaitable[None]]
     _sweep: Callable[[], None]
     _became_clean: Callable[[int], None]
@@ -66,10 +69,14 @@ class Completion(Part):
         await self._planner.note_cramped()
         if shared.has_disks:  # a shard that a request has just created counts as present before it is durable
             await self._executor.run(self._shards.store.sync_stale)
+        gap = None if again else await self._absent_data.awaited()
         if causes.replaced():
             return True
+        self._run.gap = gap
         if missing.in_vain:
             logger.warning("keeping the stale objects; objects missing: %d", len(missing.in_vain))
+        elif gap:
+            logger.warning("keeping the stale objects until a disk or host is back or given up: %s", gap)
         elif not await self._await_resyncs():
             return True
         else:
@@ -81,13 +88,21 @@ class Completion(Part):
         if causes.replaced():
             return True
         self._run.active = shared.wildcard = False
-        if not missing.in_vain:
+        if not missing.in_vain and not gap:
             causes.doubts_over = causes.doubts_listed
+            if again and shared.progress.unrestored_until:  # no other member announces anything
+                shared.progress.restored()
+                self._saved.save_soon()
             if shared.progress.clean_epoch == self._state.epoch:
                 self.purge_soon(again)
         elif self._run.deleted_meanwhile:
             self._sweep()
         return True
+
+    async def check_gap(self) -> None:
+        """Continues a recovery that has ended with a gap, if nothing is awaited any more."""
+        if await self._absent_data.awaited() is None and self._run.gap and not self._run.active:
+            self._run.active, self._run.phase = True, RECOVERING
 
     async def _await_resyncs(self) -> bool:
         """Waits for the resync of the objects that a crash may have left divergent. False if replaced meanwhile."""
@@ -115,11 +130,22 @@ class Completion(Part):
         again = shared.progress.clean_epoch == epoch
         shared.progress.clean_epoch = epoch
         shared.progress.learn({member.text: epoch for member in state.ring.present})
+        if state.me.id in state.ring.present and not self._causes.replaced() and not self._is_fetching:
+            shared.progress.restored()
         shared.divergent.trust()
         self._became_clean(epoch)
         if not self._run.active:
             self.purge_soon(again)
         self._saved.end_doubt()
+
+    @property
+    def _is_fetching(self) -> bool:
+        """Whether this node recovers again, as after a loss that has followed its announcement."""
+        return self._run.active and self._run.phase != NOTIFYING
+
+    def withdrawn(self, epoch: int, node: NodeId) -> None:
+        """See ``interfaces.Recovery``."""
+        self._finished.get(epoch, set()).discard(node)
 
     def clear(self) -> None:
         """Forgets what matters only until an epoch is clean: who has finished, who is absent, and what was removed."""
@@ -151,8 +177,11 @@ class Runner(Part):
         causes = self._causes
         while True:
             if causes.pending is None:
-                await causes.wait()
+                with anyio.move_on_after(GAP_POLL_S if self._run.gap else None):
+                    await causes.wait()
             causes.rearm()
+            if self._run.gap and self._state.serving:
+                await self._completion.check_gap()
             while causes.pending is not None:
                 cause, causes.pending = causes.pending, None
                 if not await self._try(partial(self._planner.prepare, cause)):

@@ -32,6 +32,7 @@ class FetchLoop(Part):
     """Decides when the listed shards of one node are fetched.
 
     :param _announce: broadcasts that this node is ready for the end of an epoch's kept ring.
+    :param _withdraw: broadcasts that it no longer is.
     """
 
     _causes: Causes
@@ -42,10 +43,12 @@ class FetchLoop(Part):
     _purger: Purger
     _catch_up: CatchUp
     _announce: Callable[[int], Awaitable[None]]
+    _withdraw: Callable[[int], Awaitable[None]]
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._maintenance_changes = 0
+        self._ready_in = 0  # the epoch in which the others may count this node as ready
 
     def maintenance_changed(self, nodes: Sequence[Awaited], ended: str) -> None:
         """See ``interfaces.Recovery``."""
@@ -101,10 +104,16 @@ class FetchLoop(Part):
             # A sick node keeps its replicas while it may return, and while no other zone can take them.
             keeps = state.me.id in state.ring.vacancies.sick and (awaited or self._deferral.keeps_sick)
             if not is_announced and not keeps and self._catch_up.is_ready:
+                self._ready_in = epoch
                 with suppress(SheepdogError):
                     await self._announce(epoch)
                     is_announced = True
-            with anyio.move_on_after(RETRY_S if is_announced or keeps else LIST_RETRY_S):
+            elif self._ready_in == epoch and self._catch_up.lacks_room and not self._catch_up.is_ready:
+                is_announced = False  # if it served, the writes of guests would fail
+                with suppress(SheepdogError):
+                    await self._withdraw(epoch)
+                    self._ready_in = 0
+            with anyio.move_on_after(RETRY_S if is_announced or keeps or self._catch_up.lacks_room else LIST_RETRY_S):
                 await self._causes.wait()
             self._causes.rearm()
         self._run.waiting_for = ()

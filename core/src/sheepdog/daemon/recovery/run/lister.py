@@ -16,7 +16,6 @@ from itertools import chain
 from typing import TypeAlias
 
 import anyio
-import cbor2
 from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
@@ -33,10 +32,9 @@ from sheepdog.daemon.recovery.records.groups import (
     vid_of_group,
 )
 from sheepdog.daemon.recovery.records.notes import Progress
-from sheepdog.daemon.recovery.records.versions import VERSION
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.fetch import Finder
-from sheepdog.daemon.runtime.awaiting import each, for_each
+from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, is_inode, vid_of
@@ -45,9 +43,9 @@ from sheepdog.model.node import NodeId
 from sheepdog.model.ordering import PART, in_order
 from sheepdog.model.policy import data_shards
 from sheepdog.model.ring import Ring
-from sheepdog.wire.extensions import OBJECT_PAGE, RECOVERY_POINT
+from sheepdog.wire.extensions import OBJECT_PAGE
 from sheepdog.wire.header import Request
-from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
+from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
 
 logger = logging.getLogger(__name__)
@@ -283,26 +281,19 @@ class Lister(Part):
         """Asks the other members for ``Progress.clean_epoch`` and ``clean_epoch_of``. Both are empty if unneeded.
 
         All members learn of a clean epoch from the same broadcasts. So this node asks only after an absence, and only
-        until all members have answered once.
+        until all members have answered once. The search asks a host that returns later (``Finder.find``).
         """
         if self._asked_after == self._absences:
             return 0, {}
-        absences, epoch = self._absences, self._state.epoch
+        absences = self._absences
         others = [node.id for node in self._state.ring.with_disks if node.id != self._state.me.id]
-        found: list[int] = []
-        known = Progress()
-
-        async def ask(node: NodeId) -> None:
-            request = Request(RECOVERY_POINT, proto=SHEEP_PROTO_VER, epoch=epoch, data_length=LIST_BYTES_FIRST)
-            response = await self._finder.send(node, request)
-            if not response.result:
-                found.append(VERSION.unpack_from(response.variant)[0])
-                known.learn(cbor2.loads(bytes(response.body)) if len(response.body) else {})
-
-        await for_each(others, ask, at_once=len(others))
+        answers = await each({node: partial(self._finder.clean_epochs, node) for node in others})
+        found, known = list(filter(None, answers.values())), Progress()
+        for one in found:
+            known.learn(one.clean_epoch_of)
         if len(found) == len(others):
             self._asked_after = absences
-        return max(found, default=0), known.clean_epoch_of
+        return max((one.clean_epoch for one in found), default=0), known.clean_epoch_of
 
     async def lacking(
         self, oids: list[int], here: set[ShardKey], unwanted: Callable[[int], bool], held: Sequence[Bitmaps] = ()

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.recovery.decide.validity import excluded_in
 from sheepdog.daemon.recovery.records.change_sources import changed_in_absence
-from sheepdog.daemon.recovery.records.notes import Progress
+from sheepdog.daemon.recovery.records.notes import Absence, Progress
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
-from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.recovery.run.stale_marker import AT_ONCE, StaleMarker
 from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.recovery.state import ABSENT, EMPTIED, RETURNING
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.errors import SheepdogError, StoreDeviceError
@@ -36,11 +39,6 @@ class Returning(Part):
     _catch_up: CatchUp
     _ring_of: RingOf
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self.lossy_before: int | None = None
-        """``Progress.lossy`` before a whole disk was given up in this absence, which does not affect the others."""
-
     async def retire_all(self, epoch: int, why: str = "its directory may lack writes") -> None:
         self._shared.replicas.move(EMPTIED, why)
         await self._retire(StaleMarker.retire_all, epoch)
@@ -53,10 +51,7 @@ class Returning(Part):
         # A node that does not flush its writes may have lost any of them.
         is_sound = not shared.is_gateway and state.thin and self._shards.durable and not had_standby
         if is_sound and shared.replicas.now is not EMPTIED:
-            lossy = shared.notes.progress.lossy if self.lossy_before is None else self.lossy_before
-            missed = await changed_in_absence(
-                self._ask, shared, state.me, members, last=epoch, joined=joined, lossy=lossy
-            )
+            missed = await changed_in_absence(self._ask, shared, state.me, members, last=epoch, joined=joined)
         if missed is None:
             await self.retire_all(epoch, "no records tell which shards have changed")
             return
@@ -85,6 +80,28 @@ class Returning(Part):
         if is_sifted and is_new and noted.ctime == self._state.ctime:
             noted.retired, noted.lowered = epoch, []
             await self._executor.run(self._shared.notes.save)
+
+    async def last_valid(self, keys: Sequence[ShardKey], disk: Absence) -> dict[ShardKey, int]:
+        """For each live shard of a disk that returns, the last epoch in which it was valid.
+
+        A lower epoch would be as wrong as a higher one: the node's lack of the shard in the epochs between would prove
+        that the object had not changed in them.
+        """
+        checked, standby = Progress(retired=disk.retired, lowered=disk.lowered), Standby(self._state)
+        if disk.standby:
+            standby.begin(await self._ring_of(disk.retired), disk.standby_zones)
+        locators = [
+            (epoch, self._placer.locator(ring, lowered))
+            for epoch, lowered in checked.unchecked(disk.last + 1)
+            if (ring := await self._ring_of(epoch)) is not None
+        ]
+        epochs: dict[ShardKey, int] = {}
+        for first in range(0, len(keys), AT_ONCE):
+            for key in keys[first : first + AT_ONCE]:
+                first_missed = disk.standby + 1 if key in standby else excluded_in(key, locators) or disk.last + 1
+                epochs[key] = max(first_missed - 1, 1)
+            await checkpoint()
+        return epochs
 
     def _unchecked(self, last: int) -> list[tuple[int, dict[int, int]]]:
         """The epochs before ``last`` in which a live shard may have missed changes, although it belonged here later."""
@@ -128,7 +145,6 @@ class Returning(Part):
 class SavedProgress(Part):
     """Loads, resets and saves the ``Progress`` of one node."""
 
-    _returning: Returning
     _marker: StaleMarker
 
     def __post_init__(self) -> None:
@@ -141,6 +157,7 @@ class SavedProgress(Part):
         self.started = True
         state, shared = self._state, self._shared
         noted = shared.notes.progress
+        shared.disputed.end()
         if noted.ctime != state.ctime:
             shared.progress = shared.notes.progress = Progress(ctime=state.ctime, disabled=state.recovery_disabled)
             shared.notes.forget_removals()
@@ -154,12 +171,16 @@ class SavedProgress(Part):
             self._marker.missed(noted.unchecked(state.epoch))
         self.record_disks()
         noted.unproven = noted.unproven and not shared.replicas.is_sifted
-        self._unproven.doubt_all(noted.unproven)
+        own = self._shards.store.checksummed if shared.has_disks else None
+        writes = own.take_last_writes() if own is not None else {}
         if crashed and not shared.replicas.is_sifted:
             marked = shared.notes.recall()
             shared.divergent.be_cautious(marked)
+            if own is not None:
+                shared.disputed.begin(marked, writes)
             if marked:
                 logger.info("objects whose replicas may differ: %d", len(marked))
+        self._unproven.doubt_all(noted.unproven)
 
     def reset(self) -> None:
         """Starts with the progress of a cluster that was just formatted."""
@@ -174,7 +195,10 @@ class SavedProgress(Part):
         progress = self._shared.progress
         if progress.unproven:
             progress.proven = progress.clean_epoch
-        progress.unproven, progress.doubted = False, 0
+        progress.unproven = False
+        if self._shared.has_disks:  # otherwise no member has compared its suspect versions, which are still there
+            progress.doubted = 0
+        self._shared.disputed.end()
         self._unproven.doubt_all(False)
         self.save_soon()
 
@@ -193,32 +217,49 @@ class SavedProgress(Part):
         gone = sorted(set(progress.disks).difference(disks, [drained]))
         if gone:
             logger.warning("disks that were in use are missing: %s", ", ".join(gone))
-            progress.lossy = self._state.epoch
+            progress.lose(self._state.epoch)
         if disks != progress.disks:
             progress.disks = disks
             self.save_soon()
 
     async def data_lost(self, epoch: int, *, lacks_writes: bool = False) -> None:
         """See ``interfaces.Recovery``."""
-        self._returning.lossy_before = None
-        await self._lost(epoch, epoch * lacks_writes)
+        progress = self._own_progress()
+        progress.lose(epoch)
+        progress.doubted = max(progress.doubted, epoch * lacks_writes)
+        await self._save_loss()
 
-    async def disks_given_up(self, epoch: int, paths: Collection[str]) -> None:
-        """As ``data_lost``, on a node that lacks its disks, for those that it will do without."""
-        progress, returning = self._shared.notes.progress, self._returning
-        if returning.lossy_before is None:
-            returning.lossy_before = progress.lossy
-        progress.disks = [path for path in progress.disks if path not in paths]
-        await self._lost(epoch)
+    async def disks_absent(self, last: int, disks: Mapping[str, str]) -> None:
+        """Records, on a node that lacks its disks, that it will continue without these.
 
-    async def _lost(self, epoch: int, doubted: int = 0) -> None:
+        :param last: the last epoch in which it has used them.
+        :param disks: their ids, by path.
+        :raises ConfigError: that cannot be stored.
+        """
+        progress = self._own_progress()
+        absence = Absence(last, progress.retired, progress.standby, progress.standby_zones, progress.lowered)
+        progress.disks = [path for path in progress.disks if path not in disks]
+        progress.absent = progress.absent | dict.fromkeys(disks.values(), absence)
+        await self._save_loss()
+
+    async def disks_in_use(self, ids: Collection[str], *, have_all: bool) -> None:
+        """See ``interfaces.Recovery``."""
+        progress = self._shared.notes.progress
+        if back := [disk for name, disk in progress.absent.items() if name in ids]:
+            if not have_all:
+                progress.lose(max(disk.last for disk in back))
+            progress.absent = {name: disk for name, disk in progress.absent.items() if name not in ids}
+            await self._save_loss()
+
+    def _own_progress(self) -> Progress:
         notes = self._shared.notes
         if notes.progress.ctime != self._state.ctime:
             if self._shared.replicas.now is ABSENT:
                 self._shared.replicas.move(RETURNING, "it has no shards of this cluster")
             notes.progress = Progress(ctime=self._state.ctime)
             notes.forget_removals()
-        notes.progress.lossy = max(notes.progress.lossy, epoch)
-        notes.progress.doubted = max(notes.progress.doubted, doubted)
-        await self._executor.run(notes.save)
+        return notes.progress
+
+    async def _save_loss(self) -> None:
+        await self._executor.run(self._shared.notes.save)
         self._index.forget()

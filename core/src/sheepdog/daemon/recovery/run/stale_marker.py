@@ -60,17 +60,17 @@ class StaleMarker(Part):
         self._final: frozenset[ShardKey] = frozenset()  # tombstones that ``retire_all`` has left live
         self._final_epoch = 0  # the epoch of that call
 
-    def add(self, lowered: tuple[int, int] | None = None, *, lifted: bool = False) -> None:
+    def add(self, lowered: Mapping[int, int] | None = None, *, lifted: bool = False) -> None:
         """Queues the current ring for a check.
 
         :param lifted: the cause is a new epoch.
-        :param lowered: a vid and its new, lower replica count. A surplus replica misses changes from now on, and must
+        :param lowered: by vid, a new and lower replica count. A surplus replica misses changes from now on, and must
             not count when the count is raised again.
         """
         state = self._state
         if not lifted:
             self._causes, self.handed = self._causes + 1, {}
-        unchecked = (state.epoch, state.ring, {} if lowered is None else dict((lowered,)))
+        unchecked = (state.epoch, state.ring, dict(lowered or {}))
         if lowered is not None or not self._rings or self._rings[-1] != unchecked:
             self._rings.append(unchecked)
         if lowered is not None:

@@ -15,7 +15,7 @@ from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
-from sheepdog.daemon.recovery.records.versions import SUSPECT, VERSION, VersionReader
+from sheepdog.daemon.recovery.records.versions import AWAITS_DISK, SUSPECT, VERSION, VersionReader
 from sheepdog.daemon.recovery.run.pace import PIECE_BYTES, PIECE_BYTES_MIN
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer import differences, fingerprints
@@ -351,7 +351,7 @@ class Asker(Part):
         def work() -> Answer:
             content, version = read(reader)
             if content is None:
-                return Answer(None, version, shared.progress.lossy)
+                return Answer(None, version, shared.progress.lossy, awaits_disk=shared.awaits_disk)
             vouched, reserved = reader.vouched(key, version, 0, len(content)), reader.reserved(key, version)
             suspect = version <= shared.progress.doubted
             return Answer(content, version, shared.progress.lossy, vouched=vouched, reserved=reserved, suspect=suspect)
@@ -394,7 +394,7 @@ class Asker(Part):
             self._pace.source_busy()
         self._pace.received(len(response.body))
         if response.result == Result.NO_OBJ:
-            return Answer(None, version, lossy, removed)
+            return Answer(None, version, lossy, removed, awaits_disk=doubted == AWAITS_DISK)
         if response.result == Result.OLD_NODE_VER:
             raise RequestError("the epoch changed", result=Result.OLD_NODE_VER)
         if response.result == Result.EIO:

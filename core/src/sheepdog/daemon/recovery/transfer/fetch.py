@@ -13,10 +13,12 @@ version. The last epoch in which that version was valid decides whether it may b
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
+
+import cbor2
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.objects.placement import Placement
@@ -24,18 +26,25 @@ from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, Found
 from sheepdog.daemon.recovery.decide.newest import AskBehind, AskRing, AskUnchanged, Search
 from sheepdog.daemon.recovery.peer_queries import RecordQuery
 from sheepdog.daemon.recovery.records.groups import Bitmaps, has
+from sheepdog.daemon.recovery.records.notes import Progress
+from sheepdog.daemon.recovery.records.versions import VERSION
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.asking import Asker, Base, Receive
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.errors import RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring
+from sheepdog.wire.extensions import RECOVERY_POINT
+from sheepdog.wire.header import Request
+from sheepdog.wire.opcodes import SHEEP_PROTO_VER
 
 logger = logging.getLogger(__name__)
 
 RINGS_MAX = 4096
 RECORDS_MAX = 16
+POINT_BYTES_MAX = 1 << 20
 
 # The ring of an epoch, or None if no member knows it. Raises TransportError if only a silent member may know it.
 RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]
@@ -56,6 +65,7 @@ class Finder(Asker):
         self._unknown: dict[int, int] = {}  # for an epoch that no member knew, the epoch in which they were asked
         self._records: dict[tuple[NodeId, int], Bitmaps | None] = {}  # by node and first epoch; ``None``: cannot tell
         self._records_in = 0  # the epoch in which they were sent
+        self._informed = (0, 0), set[NodeId]()  # in that cluster and epoch, the nodes whose clean epochs are known
 
     def forget_rings(self) -> None:
         """Clears the cache of rings, because the epoch log belongs to another cluster now, or has more epochs."""
@@ -97,6 +107,52 @@ class Finder(Asker):
         :raises RequestError: OLD_NODE_VER, the epoch has changed.
         """
         ask = ask or partial(self.ask, receive=receive, base=base)
+        while True:
+            known, asked = self._shared.progress.clean_epoch_of, set[NodeId]()
+            clean_epoch = self._shared.progress.clean_epoch
+            found = await self._search(oid, placement, need, skip_own, ask, asked)
+            is_final = False
+            try:
+                if found.parts and found.version < LIVE:
+                    await self._learn_clean_epochs(asked)
+                progress = self._shared.progress
+                is_same = (progress.clean_epoch, progress.clean_epoch_of) == (clean_epoch, known)
+                if is_final := is_same or found.version == LIVE:
+                    return found
+            finally:
+                self.drop(None if is_final else found.incoming)
+
+    async def clean_epochs(self, node: NodeId) -> Progress | None:
+        """What that member knows of the clean epochs, with no other field; ``None`` if it cannot tell now."""
+        request = Request(RECOVERY_POINT, proto=SHEEP_PROTO_VER, epoch=self._state.epoch, data_length=POINT_BYTES_MAX)
+        if (response := await self.send(node, request)).result:
+            return None if response.result in RETRYABLE else Progress()
+        clean_epoch_of = cbor2.loads(bytes(response.body)) if len(response.body) else {}
+        return Progress(clean_epoch=VERSION.unpack_from(response.variant)[0], clean_epoch_of=clean_epoch_of)
+
+    async def _learn_clean_epochs(self, nodes: Set[NodeId]) -> None:
+        """A node records no removal in a clean epoch, so a stale version counts only if its clean epochs are known.
+
+        :raises TransportError: one of them does not answer.
+        """
+        state = self._state
+        if self._informed[0] != (view := (state.ctime, state.epoch)):
+            self._informed = view, {state.me.id}
+        informed = self._informed[1]
+        for node in sorted(nodes - informed):
+            if (theirs := await self.clean_epochs(node)) is None:
+                raise TransportError(f"node {node.text} does not say which epochs were clean")
+            self._still(view[1])
+            if theirs.clean_epoch < state.epoch:  # all members hear of the present one
+                progress = self._shared.progress
+                progress.clean_epoch = max(progress.clean_epoch, theirs.clean_epoch)
+                progress.learn(theirs.clean_epoch_of)
+            informed.add(node)
+
+    async def _search(
+        self, oid: int, placement: Placement, need: int, skip_own: bool, ask: Ask, asked: set[NodeId]
+    ) -> Found:
+        """:param asked: gets the nodes that have answered."""
         state, progress = self._state, self._shared.progress
         search = Search(
             state.epoch, state.ring, placement.positions_in, placement.identical, need,
@@ -124,6 +180,7 @@ class Finder(Asker):
                 continue
             try:
                 reply = await ask(question.node, ShardKey(oid, question.shard), placement, question.epoch)
+                asked.add(question.node)
             except TransportError as error:
                 reply, trouble = None, error
         self.drop(reply.incoming if isinstance(reply, Answer) and reply.incoming is not found.incoming else None)

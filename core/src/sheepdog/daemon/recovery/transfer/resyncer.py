@@ -32,6 +32,7 @@ from sheepdog.daemon.recovery.transfer.asking import require_checked
 from sheepdog.daemon.recovery.transfer.bad_blocks import WITH_BAD_BLOCKS
 from sheepdog.daemon.recovery.transfer.coded import shard_from
 from sheepdog.daemon.recovery.transfer.fetch import Finder, search_elsewhere
+from sheepdog.daemon.recovery.transfer.merge import Replica, merge
 from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.daemon.recovery.transfer.patch import Patch
 from sheepdog.daemon.recovery.transfer.patching import Patcher
@@ -174,15 +175,21 @@ class Resyncer(Part):
                 # If this node has refused a write for lack of space, clients have been reading ours since.
                 is_open = others and oid not in self._shared.divergent.refused
                 inspections = await self._inspect_all(oid, placement) if is_open else {}
-                better = self._better(oid, placement, inspections) if is_open else ()
+                newest = await self._newest(key, placement, inspections, read) if is_open else None
+                better = self._better(oid, placement, inspections) if is_open and newest is None else ()
             except ShardCorrupt as error:
                 self._shards.corrupt(error)
+                newest = None
                 inspections = await self._inspect_all(oid, placement) if self._state.thin else {}
                 agree = len(set(digests.values())) == 1
                 better = placement.others if agree else await self._closest_first(key, placement)
             if may_merge and await self.merge_replicas(oid, placement, inspections):
                 return await self._resync_replicas(oid, placement, may_merge=False)
-            if better:
+            if newest is not None:
+                if result := await self._keep_newest(key, placement, newest, read):
+                    return result
+                others = await self._executor.run(compare)
+            elif better:
                 replaced = await self._replace_own(key, placement, better)
                 if replaced is None:
                     if await self.repair_by_block(oid, placement):
@@ -201,6 +208,42 @@ class Resyncer(Part):
             return Result.NETWORK_ERROR  # a disk was just lost, so the caller retries
         push = partial(self.push_copy, key=key, content=content, placement=placement, reserved=reserved)
         return _first_error(await each({node: partial(push, node) for node in others}))
+
+    async def _newest(
+        self,
+        key: ShardKey,
+        placement: Placement,
+        inspections: Mapping[NodeId, Inspection],
+        read: Callable[[], bytearray],
+    ) -> bytearray | None:
+        """The newest content of each block, if the replicas are ``disputed`` after a crash.
+
+        :raises ShardCorrupt: the local replica is.
+        """
+        shared = self._shared
+        if not (shared.disputed.is_on or (self._state.thin and shared.progress.clean_epoch != self._state.epoch)):
+            return None
+        whole = [node for node, one in inspections.items() if one.verdict in (Verdict.RIGHT, Verdict.UNKNOWN)]
+        writes = await shared.disputed.last_writes(key.oid, [one for one in placement.replica_nodes if one in whole])
+        if not writes.keys() - {self._state.me.id}:
+            return None
+        ours, replicas = await self._executor.run(read), list[Replica]()
+        for node, its in writes.items():
+            theirs = None if node == self._state.me.id else await self.read_copy(node, key, placement)
+            content = ours if theirs is None else theirs.content
+            if content is not None and len(content) == len(ours):
+                replicas.append(Replica(content, its, inspections[node].verdict is Verdict.RIGHT))
+        return await self._executor.run(partial(merge, replicas)) if replicas else None
+
+    async def _keep_newest(
+        self, key: ShardKey, placement: Placement, newest: bytearray, read: Callable[[], bytearray]
+    ) -> int:
+        store = self._shards.store
+        is_ours, reserved = await self._executor.run(lambda: (read() == newest, store.reserved(key)))
+        if is_ours:
+            return 0
+        logger.info("oid=%016x: other nodes have newer blocks, which the local replica takes", key.oid)
+        return await self.store_own(key, newest, placement, reserved=reserved)
 
     def _better(self, oid: int, placement: Placement, inspections: Mapping[NodeId, Inspection]) -> tuple[NodeId, ...]:
         """The nodes with a more trustworthy replica than ours, if ours has no checksums or is ``unproven``.

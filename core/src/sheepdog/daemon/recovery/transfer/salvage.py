@@ -5,12 +5,13 @@ what it has at that place, in any version (``block_solver``). That includes rela
 snapshot inherits a bad block. A block that cannot be determined stays bad in the new shards (``bad_blocks``), and the
 scrub tries it again when the members change. That needs checksums by which to recognize the right content. They may
 be lost, or an absent replica may have an interrupted write that they lack. No shard is rebuilt then while an absent
-node may have the block, so that the object does not change until that node is back.
+node may have the block, so that the object does not change until that node is back. An object that needs no rebuild
+does change meanwhile. The records of changed blocks then show which stale version still has the current one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
@@ -21,7 +22,14 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums, Found
-from sheepdog.daemon.recovery.peer_queries import BLOCKS_MAX, BadBlocksQuery, BlocksQuery, GoodBlocksQuery
+from sheepdog.daemon.recovery.peer_queries import (
+    BLOCKS_MAX,
+    BadBlocksQuery,
+    BlocksQuery,
+    GoodBlocksQuery,
+    StaleBlocksQuery,
+    UnchangedQuery,
+)
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer import bad_blocks
@@ -129,6 +137,9 @@ class Salvage(Part):
         targets = list(zip(order, present, strict=True))
         if not sources or (wanted := await self._assemble(oid, placement, sources, targets, found)) is None:
             return None
+        for node, new, old in zip(nodes, wanted, present, strict=True):
+            if old is None and new.bad:
+                await self._require_missing(node, ShardKey(oid, new.index), placement)
         replacements = {
             at: new
             for at, (new, old) in enumerate(zip(wanted, present, strict=True))
@@ -136,6 +147,11 @@ class Salvage(Part):
         }
         incomplete = {at for at, one in enumerate(wanted) if one.bad}
         return Repair(replacements, len(incomplete.union(replacements)), len(incomplete))
+
+    async def _require_missing(self, node: NodeId, key: ShardKey, placement: Placement) -> None:
+        """The node may have recovered its replica meanwhile, from a stale version that is gone now."""
+        if (await self._finder.ask(node, key, placement, LIVE, length=0)).version == LIVE:
+            raise TransportError(f"oid={key.oid:016x} has arrived on node {node.text} during its repair")
 
     async def _search(self, oid: int, placement: Placement, *, skip_own: bool) -> list[Shard]:
         """As many shards of the newest version as are needed to read it, or none."""
@@ -235,6 +251,10 @@ class Salvage(Part):
             for block, candidates in zip(blocks, offered, strict=True):
                 fitting = [pair for pair in candidates if len(pair[1]) == len(base[0].block(block))]
                 rows[block] = await self._executor.run(partial(solve, scheme, *rows[block], fitting)), rows[block][1]
+            if blocks := [block for block in blocks if len(rows[block][0]) < len(base)]:
+                for block, unchanged in (await self._unchanged(oid, placement, blocks)).items():
+                    whole = {index: data for index, data in unchanged if len(data) == len(base[0].block(block))}
+                    rows[block] = {**whole, **rows[block][0]}, rows[block][1]
         is_divergent = any(one.divergent for one in sources)
         lost = (known for certain, known in rows.values() if len(certain) < len(base))
         is_unprovable = any(is_divergent or len(dict(known)) < len(base) for known in lost)
@@ -260,19 +280,35 @@ class Salvage(Part):
 
         return await self._executor.run(lambda: [compute(*target) for target in targets])
 
+    async def _unchanged(self, oid: int, placement: Placement, blocks: list[int]) -> dict[int, list[tuple[int, bytes]]]:
+        """As ``_candidates``, from the stale versions since which a row has not changed. They need no checksum."""
+        query, need = UnchangedQuery(self._state.epoch, oid, 0, blocks), placement.scheme.shards_to_read
+        answers = await each({node: partial(self._query_if_known, node, query) for node in placement.replica_nodes})
+        records = [messages.sequence(answer, "since") for answer in answers.values() if "since" in answer]
+        by_epoch: dict[int, list[int]] = {}
+        for block, *epochs in zip(blocks, *records, strict=True) if len(records) >= need else ():
+            by_epoch.setdefault(sorted(epochs)[need - 1], []).append(block)  # so many shards determine the row
+        found: dict[int, list[tuple[int, bytes]]] = {}
+        for since, some in by_epoch.items():
+            if since < query.epoch:
+                offered = await self._candidates(partial(StaleBlocksQuery, since=since), oid, placement, some)
+                found.update(zip(some, offered, strict=True))
+        return found
+
+    async def _query_if_known(self, node: NodeId, query: BlocksQuery) -> Fields:
+        try:
+            return await self._query(node, query)
+        except NotUnderstood:
+            return {}
+
     async def _candidates(
-        self, kind: type[BlocksQuery], oid: int, placement: Placement, blocks: list[int]
+        self, kind: Callable[[int, int, int, list[int]], BlocksQuery], oid: int, placement: Placement, blocks: list[int]
     ) -> list[list[tuple[int, bytes]]]:
         """For each of these blocks, what the members have there, with the shard index."""
         query = kind(self._state.epoch, oid, 0 if placement.identical else placement.copies, blocks)
-
-        async def ask(node: NodeId) -> Fields:
-            try:
-                return await self._query(node, query)
-            except NotUnderstood:
-                return {}
-
-        answers = await each({node.id: partial(ask, node.id) for node in self._state.ring.with_disks})
+        answers = await each(
+            {node.id: partial(self._query_if_known, node.id, query) for node in self._state.ring.with_disks}
+        )
         versions = [
             version
             for field_name in ("versions", "related")  # the solver tries only so many combinations, from the first on
@@ -288,6 +324,8 @@ class Salvage(Part):
         """:raises RequestError: AGAIN, this node is in another epoch."""
         if not self._state.serving or query.epoch != self._state.epoch:
             raise RequestError("the members are changing", result=Result.AGAIN)
+        if isinstance(query, StaleBlocksQuery):
+            return {"versions": await self._executor.run(partial(self._read_versions, query, query.oid))}
         if isinstance(query, BlocksQuery):
             return await self._executor.run(
                 lambda: {"versions": self._read_versions(query, query.oid), "related": self._read_related(query)}
@@ -316,11 +354,17 @@ class Salvage(Part):
     def _read_versions(self, query: BlocksQuery, oid: int) -> Versions:
         keys = [ShardKey(oid, index) for index in range(query.shards)] or [ShardKey(oid)]
         read = partial(bad_blocks.read_blocks, self._shards.store, only_good=isinstance(query, GoodBlocksQuery))
+
+        def is_wanted(epoch: int | None) -> bool:
+            if not isinstance(query, StaleBlocksQuery):
+                return True
+            return epoch is not None and query.since <= epoch < query.epoch and epoch > self._shared.progress.doubted
+
         return [
             (key.index, blocks)
             for key in keys
             for epoch in (None, *self._index.epochs(key))
-            if (blocks := read(key, epoch, query.blocks))
+            if is_wanted(epoch) and (blocks := read(key, epoch, query.blocks))
         ]
 
 

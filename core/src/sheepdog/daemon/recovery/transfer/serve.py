@@ -12,7 +12,7 @@ import cbor2
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.decide.answers import LIVE
-from sheepdog.daemon.recovery.records.versions import SUSPECT, VERSION
+from sheepdog.daemon.recovery.records.versions import AWAITS_DISK, SUSPECT, VERSION
 from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.recovery.transfer.differences import SIZE_BYTES_MAX
@@ -103,7 +103,7 @@ class VersionServer(Part):
                 return
             count, version, vouched, reserved = found
             suspect = not length and version == LIVE and bool(shards.suspects((key,)))
-            variant = self._variant(key, version, vouched=vouched, suspect=suspect, reserved=reserved)
+            variant = self._variant(key, version, vouched=vouched, suspect=suspect, reserved=reserved, lacks=count < 0)
             if count < 0:
                 answer(Result.NO_OBJ, None, variant)
             else:
@@ -144,7 +144,7 @@ class VersionServer(Part):
                 return
             body, version, vouched, reserved = found
             fits = body is None or len(body) <= length  # otherwise the asker treats the flag as unsupported
-            variant = self._variant(key, version, vouched=vouched, reserved=reserved, as_asked=fits)
+            variant = self._variant(key, version, vouched=vouched, reserved=reserved, as_asked=fits, lacks=body is None)
             answer(Result.NO_OBJ if body is None else 0, body if fits else b"", variant)
 
         self._shards.submit(prepare, done)
@@ -158,9 +158,12 @@ class VersionServer(Part):
         suspect: bool = False,
         reserved: bool = False,
         as_asked: int = 0,
+        lacks: bool = False,
     ) -> bytes:
         lossy, removed = self._shared.progress.lossy, self._shared.removed_in(key.oid)
         doubted = SUSPECT if suspect or 0 < version <= self._shared.progress.doubted else not vouched
+        if lacks and self._shared.awaits_disk:
+            doubted = AWAITS_DISK
         return VERSION.pack(version, lossy, removed, doubted, self._pace.busy_here(), reserved, as_asked)
 
     def point(self, request: Request) -> tuple[int, bytes, bytes]:
