@@ -84,7 +84,8 @@ class Plane:
         )  # fmt: skip
         self.recovery = Recovery(
             shared, lambda: self.gateway, ring_of=lambda epoch: self.ring_of(epoch),
-            announce=lambda epoch: self.announce(epoch), inspect_all=_no_inspections,
+            announce=lambda epoch: self.announce(epoch), withdraw=lambda _: anyio.lowlevel.checkpoint(),
+            inspect_all=_no_inspections,
         )  # fmt: skip
         self.server = Server(self.dispatcher, self.batcher, self.divergent.abandon, None)
         self.path = path = DataPath(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from sheepdog.client import admin, orders, volume
+from sheepdog.errors import ObjectAbsent
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.wire import commands
@@ -13,9 +14,11 @@ from sheepdog.wire.opcodes import Flag, Op
 NUMBERS_MAX = 50_000  # in one command
 
 
-def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]:
+def attribute_objects(call: admin.Call, names: Iterable[bytes], away: dict[int, str] | None = None) -> Iterator[int]:
     """The ids of the objects that may hold attributes of these volumes. Every sheep searches its store for them.
 
+    :param away: gets the hashes of the names whose attributes may be on absent hosts, each with the reason.
+    :raises ObjectAbsent: there are such names, and no ``away``.
     :raises SheepTooOld: the sheep is older than this program.
     :raises RequestError: a member of the cluster does not answer.
     """
@@ -24,6 +27,12 @@ def attribute_objects(call: admin.Call, names: Iterable[bytes]) -> Iterator[int]
         some, after, more = numbers[start : start + NUMBERS_MAX], 0, True
         while more:
             answer = orders.demand(call, commands.FindAttributes(numbers=some, after=after))
+            for number, text in answer.get("away", {}).items():
+                if away is None:
+                    error = ObjectAbsent(f"the attributes cannot be listed; {text}")
+                    error.absent = text
+                    raise error
+                away[number] = text
             yield from answer["oids"]
             if more := answer["more"]:
                 after = answer["oids"][-1]

@@ -24,7 +24,7 @@ from sheepdog.model.http_users import (
 from sheepdog.model.ownership import is_made_by_tenant
 from sheepdog.model.settings import IDENTITY, TENANT_BYTES
 from sheepdog.wire.opcodes import Flag, Op
-from sheepdog.wire.results import Result
+from sheepdog.wire.results import Result, describe
 
 __all__ = ["ACCOUNT_DEFAULT", "TooManyUsers", "editing_users", "read_users"]
 
@@ -78,7 +78,9 @@ def editing_users(call: Call) -> Iterator[list[HttpUser]]:
         if error.result != Result.VDI_EXIST:
             raise
     deadline = time.monotonic() + EDITING_S_MAX
-    while _attribute(call, Flag.CREAT | Flag.EXCL) == Result.VDI_EXIST:
+    while result := _attribute(call, Flag.CREAT | Flag.EXCL):
+        if result != Result.VDI_EXIST:
+            raise RequestError(f"the list of users cannot be locked: {describe(result)}", result=result)
         if time.monotonic() > deadline:
             _attribute(call, Flag.DEL)
         time.sleep(0.1)

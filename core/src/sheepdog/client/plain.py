@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+from sheepdog.client.absence import explained
 from sheepdog.client.admin import Call
 from sheepdog.client.connection import Buffer
 from sheepdog.client.encryption_record import read_record, record_of
@@ -17,6 +18,7 @@ from sheepdog.encryption.sectors import BLOCK_BYTES
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid
 from sheepdog.model.inode import ENCRYPTED, HEADER_BYTES, MAP_ENTRY_BYTES, MAP_OFFSET, PLAIN, InodeHeader
+from sheepdog.wire.results import typed_error
 
 EDGE = BLOCK_BYTES - 1
 
@@ -48,10 +50,17 @@ def _read_head(call: Call, oid: int) -> bytes:
 
 
 def payload_offset(call: Call, header: InodeHeader) -> int:
-    """The offset at which the guest's data begins; 0 if the volume is not encrypted, or its header is unreadable."""
+    """The offset at which the guest's data begins; 0 if the volume is not encrypted, or its header is damaged.
+
+    :raises ObjectAbsent: hosts or disks that are away may have the header of an encrypted volume.
+    """
     try:
         luks = read_header(Inode(call, bytearray(header.pack())))
-    except (ObjectReadError, InvalidParameters):
+    except ObjectReadError as error:
+        if explained(call, error).absent and read_record(call, header.vdi_id) == ENCRYPTED:
+            raise typed_error(error) from error
+        return 0
+    except InvalidParameters:
         return 0
     return 0 if luks is None else luks.payload_offset
 

@@ -27,6 +27,7 @@ from sheepdog.errors import (
     InvalidParameters,
     ProtocolError,
     RequestError,
+    StoreError,
     TagNotFound,
     TransportError,
     VdiExists,
@@ -46,7 +47,7 @@ from sheepdog.wire.remote_volumes import (
     READ_ONLY,
     Action,
 )
-from sheepdog.wire.results import Result, error_for
+from sheepdog.wire.results import Result, error_for, typed_error
 
 HEADERS_AT_ONCE = 4096
 EXTENTS_AT_ONCE = 1024
@@ -63,7 +64,7 @@ def _own_errors() -> Iterator[None]:
     try:
         yield
     except RequestError as error:
-        raise error_for(error.result, str(error)) from error
+        raise typed_error(error) from error
 
 
 def _summary(call: admin.Call, found: VolumeHeader) -> VolumeSummary:
@@ -141,20 +142,30 @@ class ClusterVolumes:
         return sorted(found, key=lambda summary: (summary.info.name, summary.info.snap_id))
 
     def _read(self, vid: int) -> VolumeHeader | None:
-        """The header from the inode itself; ``None`` if the inode cannot be read at present."""
+        """The header from the inode itself; ``None`` if the inode is lost.
+
+        :raises ObjectAbsent: hosts or disks that are away may have it.
+        """
         try:
             return VolumeHeader(volume.Inode.read(self._gateways.call, vid, header_only=True).header, None)
-        except volume.ObjectReadError:
+        except volume.ObjectReadError as error:
+            if error.absent or explained(self._gateways.call, error).absent:
+                raise typed_error(error) from error
             return None
 
     def find(self, name: str, *, snapshot: str | int | None = None) -> VolumeSummary:
         snap_id, tag = _snapshot(snapshot)
         with _own_errors():
-            vid = volume.find_vdi(self._gateways.call, encode_name(name), snap_id=snap_id, tag=tag).vid
+            try:
+                vid = volume.find_vdi(self._gateways.call, encode_name(name), snap_id=snap_id, tag=tag).vid
+            except RequestError as error:
+                raise explained(self._gateways.call, error) from None
             told = volume_headers(self._gateways.call, vid, vid, room=1) or {}
         header = told.get(vid) or self._read(vid)
-        if header is None or not header.header.name:
-            raise VdiNotFound(f"volume {name} cannot be read at present")
+        if header is None:
+            raise StoreError(f"the inode of the volume {name} cannot be read; see 'dog cluster health'")
+        if not header.header.name:
+            raise VdiNotFound(f"volume {name} was deleted")
         return _summary(self._gateways.call, header)
 
     def call(self, opcode: int, /, **fields: Any) -> Response:  # Any: those of Connection.request
@@ -320,7 +331,7 @@ class OpenVolume(RemoteVolume):
         response = self._gateways.insist(lambda: self._attempt(action, fields))
         if response.result:
             error = error_for(response.result)
-            raise error if action is Action.FLUSH else explained(self._gateways.call, error)
+            raise error if action is Action.FLUSH else typed_error(explained(self._gateways.call, error))
         return response
 
     def _attempt(self, action: Action, fields: dict[str, Any]) -> Response:  # Any: as above

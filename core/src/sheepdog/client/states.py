@@ -179,11 +179,15 @@ class VolumeStates:
     def attributes(self, names: Sequence[str]) -> tuple[dict[str, dict[bytes, bytes]], dict[str, str]]:
         """The attributes of each volume. The second part has the volumes where that fails, with the reason."""
         oids: dict[int, list[int]] = {}
-        for oid in attribute_objects(self.call, map(encode_name, names)):
+        away: dict[int, str] = {}
+        for oid in attribute_objects(self.call, map(encode_name, names), away):
             oids.setdefault(vid_of(oid), []).append(oid)
         found, failed = {}, {}
         for name in names:
             encoded = encode_name(name)
+            if why := away.get(vdi_hash(encoded)):
+                failed[name] = f"its attributes cannot be listed; {why}"
+                continue
             try:
                 found[name] = read_attributes(self.call, encoded, oids.get(vdi_hash(encoded), ()))
             except RequestError as error:

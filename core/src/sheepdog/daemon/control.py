@@ -9,6 +9,7 @@ from sheepdog.contracts.cluster import ClusterDriver
 from sheepdog.contracts.orders import Orders
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.admin.admin import Admin
+from sheepdog.daemon.admin.disk_losses import DiskLosses
 from sheepdog.daemon.admin.disks import DiskOperations
 from sheepdog.daemon.admin.headers import VolumeHeaders
 from sheepdog.daemon.admin.health import Health, Source
@@ -58,7 +59,7 @@ from sheepdog.daemon.compat.classic_clients.pending_tags import SentTags
 from sheepdog.daemon.compat.release_1_2.conversion import Conversion
 from sheepdog.daemon.compat.release_1_2.known_volumes import KnownVolumes
 from sheepdog.daemon.compat.release_1_2.merged_settings import MergedSettings
-from sheepdog.daemon.interfaces import Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
+from sheepdog.daemon.interfaces import Absences, Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.jobs.programs import ProgramJobs
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.management.channel import LocalChannel
@@ -115,9 +116,11 @@ from sheepdog.wire.opcodes import Op
 class DataPlane:
     """What the control plane uses of the parts that store and serve objects.
 
+    :param gap: as ``AbsentData.gap``.
     :param facts: their sources for the health report.
     :param before_shutdown: runs before the cluster is shut down.
     :param contents: returns the access to volumes' data, which is constructed after the control plane.
+    :param absences: makes that part.
     """
 
     backend: Backend
@@ -127,12 +130,14 @@ class DataPlane:
     nodes_of: NodesOf
     schemes: Schemes
     keys: VolumeKeys
+    gap: Callable[[int], Awaitable[str | None]]
     repairs: Repairs | None = None
     staging: Staging | None = None
     inventory: Inventory | None = None
     facts: Sequence[Source] = ()
     before_shutdown: Callable[[], Awaitable[None]] | None = None
     contents: Callable[[], VolumeContents] = VolumeContents
+    absences: Callable[[Absentees], Absences] = lambda _: Absences()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,7 +185,8 @@ class Control:
         self._make_hosts()
         self._make_management()
         self._make_modules()
-        self.disks = DiskOperations(data.backend)
+        losses = DiskLosses(state, data.backend, self.censuses, self._gap)
+        self.disks = DiskOperations(data.backend, losses, self.membership.sequencer)
         self.tracers = Tracers(dispatcher, services.clock)
         register_classic(dispatcher, self.vdis, self.locks, self.attributes, self.admin, self.info, self.disks)
         self._register(dispatcher)
@@ -200,6 +206,7 @@ class Control:
             state, self.membership, backend, clock, options.version, self._services.transport, peers, [*data.facts]
         )
         self.absentees = Absentees(state, self.membership, self.health.ask_all, clock, data.nodes_of)
+        self.absences = data.absences(self.absentees)
         WrongClock(self.membership, self.health.ask_all, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self.health.ask_all, spawn)
         ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
@@ -220,17 +227,17 @@ class Control:
             self.codings.bind, self.codings.with_unit, lambda name, zones: self.classes.use(name, zones), self.settings,
             self.jobs, tags, self.absentees,
         )  # fmt: skip
-        attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers)
+        attributes = ObjectSearch(commands.Attributes, is_attribute, self.membership, backend, peers, self.absences)
         self.renames = Renames(self.vdis, attributes, spawn)
         unmapped = UnmappedObjects(
-            self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers), spawn
+            self.vdis, ObjectSearch(commands.Objects, is_data, self.membership, backend, peers, self.absences), spawn
         )
         self.spending = Spending(self.vdis, backend, clock, spawn)
         self._programs = ProgramJobs(self.jobs, self.settings, clock)
         self.attachments = VolumeAttachments(self.vdis, peers, data.gateway, self.features)
         self.commands = Commands(
             self.vdis, self.codings, self.renames, unmapped, data.keys, self.attachments, self._programs.order,
-            lambda command, handler: self._tenants.serve(command, handler), self.absentees,
+            lambda command, handler: self._tenants.serve(command, handler), self.absences,
         )  # fmt: skip
         self.header_writes = HeaderWrites(self.vdis, tags, data.objects, spawn)
         self.locks = Locks(self.vdis, self.membership, spawn)
@@ -354,6 +361,9 @@ class Control:
             _essential=self.settings.essential, _spawn=self._spawn, _dog=options.run_dog,
         )  # fmt: skip
         self.modules = Modules(options.modules, context, self.settings, self.commands)
+
+    async def _gap(self) -> str | None:
+        return await self._data.gap((await self.membership.log.last_with_disks())[0])
 
     async def _facts(self, details: Detail) -> Fields:
         """See ``Health.facts``."""

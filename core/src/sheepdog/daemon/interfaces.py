@@ -5,13 +5,14 @@ The data path implements these; the tests of the control plane bring their own. 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from sheepdog.contracts.modules.hosts import Awaited as Awaited
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore, ShardKey
+from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import Node, NodeId
@@ -26,6 +27,7 @@ class Objects(Protocol):
     """Object I/O through the gateway of this sheep: placed, replicated, retried over epoch changes.
 
     All raise the error of the result that a client would get: ``ObjectNotFound``, ``StoreFull``, ``Halted``, ...
+    A read or write of an object that may be on hosts or disks which are away raises ``ObjectAbsent``.
     """
 
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
@@ -44,6 +46,26 @@ class Objects(Protocol):
 
     async def remove(self, oid: int, *, host: str | None = None) -> None:
         """Removes the object from all its nodes. ``host`` is as in ``write``."""
+
+
+class Absences:
+    """Tells what is absent for now from what does not exist. This base class knows of nothing that is away."""
+
+    async def certain(self, oid: int, request: Callable[[], Awaitable[T]]) -> T:
+        """Makes a read or write of the object, and repeats it if a new epoch puts an ``ObjectNotFound`` in doubt.
+
+        :raises ObjectNotFound: the object does not exist, not on absent hosts or disks either.
+        :raises ObjectAbsent: it may.
+        """
+        return await request()
+
+    async def explained(self, error: SheepdogError) -> SheepdogError:
+        """``ObjectAbsent`` in place of an error about data that should exist, if a guest would wait for that data."""
+        return error
+
+    async def attributes(self, numbers: Collection[int]) -> dict[int, str]:
+        """The hashes of those names whose attributes cannot all be listed now, each with ``SheepdogError.absent``."""
+        return {}
 
 
 class PeerCaller(Protocol):
@@ -133,6 +155,9 @@ class Recovery(Protocol):
     def copies_changed(self, vid: int, before: int, after: int) -> None:
         """Starts to give a volume's objects their new number of replicas."""
 
+    async def note_lowered(self, copies: Mapping[int, int]) -> None:
+        """Records durably, by vid, the lower replica counts from now on, which a later count would hide."""
+
     def volume_deleted(self) -> None:
         """Removes what a permanently deleted volume may have left behind."""
 
@@ -174,6 +199,13 @@ class Recovery(Protocol):
         :raises ConfigError: that cannot be stored.
         """
 
+    async def disks_in_use(self, ids: Collection[str], *, have_all: bool) -> None:
+        """Records, before this sheep serves, that these disks are not absent.
+
+        :param have_all: those that were absent have all that they had, so their absence has lost nothing.
+        :raises ConfigError: that cannot be stored.
+        """
+
     def disks_changed(self) -> None:
         """Checks all objects again, because a disk was added or removed."""
 
@@ -195,6 +227,9 @@ class Recovery(Protocol):
 
     def completed(self, epoch: int, node: NodeId) -> None:
         """``node`` announced that its recovery to ``epoch`` is complete."""
+
+    def withdrawn(self, epoch: int, node: NodeId) -> None:
+        """``node`` has taken that back, because it has run out of space before the end of the epoch's kept ring."""
 
     def reset(self) -> None:
         """Forgets all pending work and the last clean epoch, because the cluster was formatted."""
@@ -287,6 +322,9 @@ class Backend(Protocol):
     @property
     def failed(self) -> Mapping[str, str]:
         """Disks that were taken out since the start, by path, and why."""
+
+    def paths(self) -> Sequence[str]:
+        """The disks in use. It does not block."""
 
     @property
     def store_names(self) -> Sequence[str]:

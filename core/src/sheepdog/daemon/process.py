@@ -30,7 +30,7 @@ from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
 from sheepdog.daemon.disk_bay import DiskBay, blamed
-from sheepdog.daemon.lost_writes import report_losses
+from sheepdog.daemon.lost_writes import losses_of
 from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.runtime.awaiting import SharedQuery
 from sheepdog.daemon.runtime.clock import SystemClock
@@ -55,6 +55,7 @@ from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import ConfigError, PluginError, SheepdogError, StoreError
 from sheepdog.file_reads import is_unreadable
 from sheepdog.model.clusterinfo import ClusterStatus, DiskConfig
+from sheepdog.model.findings import Finding
 from sheepdog.model.health_details import Detail
 from sheepdog.model.node import Node, NodeId, VnodeMode, default_zone
 from sheepdog.model.stores import PACKS_STORE
@@ -134,7 +135,10 @@ async def _run_sheep(
     storedir = StoreDirectory(config.base, config.vnode_mode)
     found = survey(config, writes=True)
     for path, failure in found.failed.items():
-        logger.warning("the disk %s is not used: %s. 'dog node md plug' erases it and uses it again", path, failure)
+        if found.disks[path].valid_until:
+            logger.warning("the disk %s is absent: %s. The node uses it again when it is back", path, failure)
+        else:
+            logger.warning("the disk %s is not used: %s. 'dog node md plug' erases it and uses it again", path, failure)
     for path, failure in found.awaited.items():
         logger.error("the node waits for the disk %s: %s", path, failure)
     for warning in found.warnings:
@@ -146,7 +150,7 @@ async def _run_sheep(
     disk_config = storedir.read_config(upgrade=config.upgrade)
     _check_start(config, storedir, disk_config, identity)  # first: in the wrong vnode mode, all epochs look lost
     if check_history(storedir, found.host, accepted=found.accepted):
-        directories.disk_lost = directories.disk_outdated = True
+        directories.found |= Finding.LOST | Finding.OUTDATED
     notes = FileNotes(config.base, storedir.reserve)
     fixed = config.store or storedir.read_node_config()
     store_names = sorted({row.name for row in plugins.list_plugins(["store"])}, reverse=True)
@@ -269,7 +273,7 @@ def _open_store(bay: DiskBay, found: Survey, notes: FileNotes) -> LocalStore:
     if bay.stores is None:
         logger.warning("the node runs without its disks, as a gateway and voter")
         return LocalStore(AbsentStore())
-    report_losses(bay.stores, bay.storedir, identity)
+    identity.found |= losses_of(bay.stores, bay.storedir, accepted=identity.accepted)
     return bay.stores.first
 
 

@@ -53,6 +53,7 @@ from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.absent_objects import AbsentObjects
 from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.recovery import Recovery
 from sheepdog.daemon.recovery.run.progress import ProgressReport
@@ -77,6 +78,7 @@ from sheepdog.daemon.scrub.inspector import Inspector
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
+from sheepdog.daemon.scrub.unverified import UnverifiedShards
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.backend import LocalBackend
@@ -213,6 +215,7 @@ class Sheep:
                 corrupt=lambda error: self.scrubber.found(error),
                 in_repair=lambda key: self.scrubber.is_in_repair(key),
                 suspects=lambda keys: self.scrubber.suspects(keys),
+                unverified=lambda key: self.unverified is not None and self.unverified.withholds(key),
                 removed=lambda key: self.recovery.shard_removed(key),
                 replaced=lambda: self.damage.wake(),
             )
@@ -233,12 +236,16 @@ class Sheep:
             lambda node, query: self.control.censuses.ask(node, query.pack()), parts.notes, self.divergent,
             wildcard=config.wildcard_recovery, is_gateway=shards is None, requests=self.stats.client_requests,
             disks=len(parts.store.weights()) if parts.store is not None else 1,
+            awaited_disks=lambda: parts.identity.disk_ids(absent=True),
         )  # fmt: skip
         self.recovery: Recovery = Recovery(
             shared, lambda: self.gateway, ring_of=lambda epoch: self.control.membership.epoch_ring(epoch, strict=True),
             announce=lambda epoch: self.control.admin.announce_recovered(epoch), answered=self.stats.answered,
             delay_s=config.recovery_delay_s, confirm=lambda: self.control.barrier.confirm(),
             inspect_all=inspector.inspect_all, logs=self._applied_logs,
+            has_data=lambda *asked: self.directories.generations.reports.has_data(*asked),
+            former_addresses=lambda: self.directories.generations.reports.former_addresses,
+            withdraw=lambda epoch: self.control.admin.withdraw_recovered(epoch),
         )  # fmt: skip
         throttle = config.recovery_throttle
         self.recovery.set_throttle(throttle.max_exec_count, throttle.interval_ms, throttle.active)
@@ -272,7 +279,9 @@ class Sheep:
             nodes_of=lambda oid, ring: self.placer.placement(oid).positions_in(ring).values(),
             keys=keys, repairs=repairs, inventory=inventory, contents=lambda: self._contents,
             staging=self.recovery.make_staging(schemes, lambda: self.objects),
+            gap=self.recovery.absent_data.gap,
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
+            absences=partial(AbsentObjects, shared, self.recovery.finder),
         )  # fmt: skip
         options = ControlOptions(
             auto_vnodes=config.vnodes is None, version=config.version, hostname=config.hostname, witness=config.witness,
@@ -281,6 +290,7 @@ class Sheep:
         self.control: Control = Control(
             self.state, parts.driver, self.dispatcher, self, services, self.spawn, data, options
         )
+        self.objects.absences = self.control.absences
         membership, settings = self.control.membership, self.control.settings
         settings.follow(REMOVED, lambda _: self.recovery.nodes_removed(map(os.fsdecode, settings.of(REMOVED))))
         watch = parts.disk_watch
@@ -302,6 +312,9 @@ class Sheep:
             config.scrub, parts.scrub_notes, self.state, shards, self.placer, repairs, self.recovery,
             store_executor, clock, services.random, self.stats, parts.announcer.object_corrupt, self.damage,
         )  # fmt: skip
+        self.unverified: UnverifiedShards | None = None
+        if shards is not None:
+            self.unverified = UnverifiedShards(self.state, shards, self.placer, repairs, store_executor)
         self.upkeep = None if shards is None else Upkeep(shards, store_executor)
         self.dispatcher.task(SCRUB, self.scrubber.serve, force=True)
         ClientRequests(
@@ -338,9 +351,7 @@ class Sheep:
             self.control.vdis, self.control.attachments, self._guest_volumes, self.spawn
         )
         self.control.attachments.on_revoked.append(self.host_paths.revoked)
-        self.hypervolumes = GatewayHypervolumes(
-            self.volumes, self.gateway, self.control.volumes, self.control.absentees.explain
-        )
+        self.hypervolumes = GatewayHypervolumes(self.volumes, self.gateway, self.control.volumes, self.control.absences)
         self.control.volumes.follow(self.volumes)
         remote = RemoteOpens(
             self.decrypted_volumes, self.volumes, self.control.volumes, self.state, self.spawn, self.batcher
@@ -359,9 +370,8 @@ class Sheep:
         self.disk_manager: DiskManager | None = None
         if bay is not None and shards is not None:
             self.disk_manager = DiskManager(
-                self.state, bay, self.backend, shards, path, self.recovery, membership,
-                self.directories.generations.reports, self.control.censuses, clock, (parts.notes, parts.scrub_notes),
-                self.damage.wake,
+                self.state, bay, self.backend, shards, path, self.recovery, membership, clock,
+                (parts.notes, parts.scrub_notes), self.damage.wake,
             )  # fmt: skip
         self.dispatcher.task(START_REFUSED, self.directories.refusals.serve, force=True)
         self.access = Access(self.state, self.control.settings, services, parts.driver, config, self, parts.access)
@@ -528,6 +538,8 @@ class Sheep:
                 tasks.start_soon(self._rest)
                 tasks.start_soon(self.recovery.run)
                 tasks.start_soon(self.scrubber.run)
+                if self.unverified is not None:
+                    tasks.start_soon(self.unverified.run)
                 if self.upkeep is not None:
                     tasks.start_soon(self.upkeep.run)
                 tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)

@@ -7,7 +7,7 @@ import pytest
 
 from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.catalog.vdi_child import HEAD_BYTES
-from sheepdog.errors import ObjectNotFound, RequestError
+from sheepdog.errors import ObjectAbsent, RequestError
 from sheepdog.model.absentees import Absentee
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import InodeHeader
@@ -26,7 +26,7 @@ async def test_a_child_that_is_not_found(snap_ctime, removed):
 
     async def read(oid, *_):
         if vid_of(oid) == CHILD or snap_ctime is None:
-            raise ObjectNotFound(f"oid={oid:016x}")
+            raise ObjectAbsent(f"oid={oid:016x}")
         return InodeHeader(name=b"vm", vdi_id=VOLUME, snap_ctime=snap_ctime).pack().ljust(HEAD_BYTES, b"\0")
 
     objects, state = Mock(read=read, remove=AsyncMock()), Mock(vdis=Mock(half_done={}))

@@ -306,6 +306,9 @@ class Recorder:
     def volume_deleted(self):
         pass
 
+    async def note_lowered(self, copies):
+        pass
+
     def copies_changed(self, vid, before, after):
         self.altered.append((vid, after))
 
@@ -429,7 +432,7 @@ class Sheep:
         modules = dict.fromkeys(OUR_MODULES, lambda context: None)  # their rows may be set, and nothing acts on them
         data = DataPlane(
             backend=self.backend, peers=self, objects=world.space, gateway=self, schemes=schemes, keys=VolumeKeys(None),
-            nodes_of=lambda *_: (),
+            nodes_of=lambda *_: (), gap=lambda _: anyio.sleep(0),
         )  # fmt: skip
         self.control = Control(
             state=self.state,

@@ -16,6 +16,7 @@ from sheepdog.client.connection import Connection
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.requests.client import LATE_S
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.model.ids import data_oid, inode_oid
@@ -227,6 +228,26 @@ async def test_flood(make_store, served, monkeypatch, limit, value):
         assert [body for _, body in answers] == [CONTENT[start : start + BLOCK] for start in starts]
         assert any(paused)
         assert far.stats.gateway.active == 0
+
+
+async def test_unread_and_unanswered(make_store, monkeypatch):
+    """The end of such a connection may lie behind its unread requests, so no change of its client is repeated."""
+    monkeypatch.setattr("sheepdog.daemon.requests.connection.INFLIGHT_MAX", 2)
+    async with planes(1, make_store, sheepdog_transport, copies=1) as (plane,):
+        plane.dispatcher.now = clock = Mock(return_value=0.0)
+        channel = Mock(identity=None, congested=False, remote="127.0.0.1:1", local="127.0.0.1:2")
+        client = plane.server.accept(channel)
+        for _ in range(5):
+            client.began(0)
+        client.writable()
+        clock.return_value += LATE_S
+        client.ended(Op.WRITE_OBJ, 1, 0, 0, None)
+        clock.return_value += LATE_S
+        assert client.may_resume()
+
+        clock.return_value += LATE_S
+
+        assert not client.may_resume() and channel.abort.called
 
 
 async def test_corrupt(make_store, served, tmp_path):

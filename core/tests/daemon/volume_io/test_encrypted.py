@@ -10,7 +10,7 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.volume_io import encryption
+from sheepdog.daemon.volume_io import encryption, object_requests
 from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
 from sheepdog.daemon.volume_io.open_volumes import OpenVolume
 from sheepdog.encryption.luks import Header
@@ -20,6 +20,7 @@ from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
 from sheepdog.model.inode import UNRECORDED
 from sheepdog.testing.fakes.volumes import VolumesKit
 from sheepdog.testing.kits.frontend import ThreadExecutor
+from sheepdog.wire.results import Result
 
 from .conftest import Control
 from .test_kit import GatewayCase
@@ -296,3 +297,36 @@ async def test_a_bad_block_in_one_copy_of_the_header(make_cluster, monkeypatch, 
 
     monkeypatch.setattr(OpenVolume, "read", failing)
     assert await read(await volumes.open("vm"), 0, 4096) == b"d" * 4096
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("change", ["write", "zeros", "behind a lock"])
+async def test_a_late_change_waits_for_its_client(make_cluster, monkeypatch, change):
+    """Its read of the edge has taken long. The client may have made newer writes through another node since."""
+    cluster, volumes = make_cluster()
+    await EncryptedCase(cluster, volumes).create("disk", MiB)
+    volume = await plain(volumes, cluster).open("disk")
+    await write(volume, 0, b"o" * 64)
+    is_there, reads, outcomes = [False], [], []
+    volume.watch(lambda: is_there[0])
+    monkeypatch.setattr(object_requests, "LATE_S", 0.01)
+
+    with monkeypatch.context() as slow:
+        slow.setattr(cluster, "submit_read", lambda *request: reads.append(request))
+        if change == "zeros":
+            volume.write_zeroes(4, 4, True, lambda error, _: outcomes.append(error))
+        else:
+            volume.write(4, b"late", lambda error, _: outcomes.append(error))
+        if change == "behind a lock":
+            volume.write(0, b"l" * 32, lambda error, _: outcomes.append(error))
+    await anyio.sleep(0.02)
+    cluster.faults += [("read", Result.EIO)] * (change == "behind a lock")
+    cluster.submit_read(*reads.pop())
+    await anyio.sleep(0.02)
+
+    assert await read(volume, 0, 64) == b"o" * 64
+    is_there[0] = True
+    with anyio.fail_after(5):
+        while None not in outcomes:
+            await anyio.sleep(0.001)
+    assert await read(volume, 0, 64) != b"o" * 64

@@ -9,6 +9,7 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.requests.retries import MISSING_MAX
+from sheepdog.daemon.volume_io import object_requests
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreError, StoreFull, VdiLocked, VdiNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.wire.results import Result
@@ -575,6 +576,25 @@ async def test_abandoned_changes_are_not_made(make_cluster):
     assert await read(stays, 0, 4) == b"kept"
     await write(stays, 8 * MiB, b"more")
     assert cluster.stored_map(vid) == {0: vid, 2: vid}
+
+
+async def test_a_late_change_behind_a_write_to_an_overlay(make_cluster, monkeypatch):
+    """It is made only when its client is known to be there, as after any other wait."""
+    cluster, volumes = make_cluster()
+    cluster.create_vdi("disk", 4 * MiB)
+    volume, is_there, outcomes = await volumes.open("disk"), [False], []
+    volume.watch(lambda: is_there[0])
+    monkeypatch.setattr(object_requests, "LATE_S", 0.01)
+    (overlays := volume.shared.device.writes.overlays).began(0)
+
+    volume.write(0, b"late", lambda error, _: outcomes.append(error))
+    await anyio.sleep(0.02)
+    overlays.ended(0)
+
+    assert await read(volume, 0, 4) == bytes(4)
+    is_there[0] = True
+    await wait_for(lambda: outcomes)
+    assert outcomes == [None] and await read(volume, 0, 4) == b"late"
 
 
 async def test_formatting_ends_every_volume(make_cluster):

@@ -14,6 +14,7 @@ from sheepdog.errors import SessionLost, StoreError, StoreFull, TransportError, 
 from sheepdog.model.absentees import Absentee, absentees_text, waiting_findings
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import Node, NodeId
+from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
 
 pytestmark = pytest.mark.anyio
@@ -21,10 +22,14 @@ pytestmark = pytest.mark.anyio
 HOST, DISK = Absentee("10.0.0.2:7000"), Absentee("10.0.0.3:7000", "/mnt/d")
 
 
+def info_of(name):
+    return SimpleNamespace(name=name, object_bytes=4096)
+
+
 class Scene:
     """One volume whose attempts end with the next of ``errors``, and succeed when none is left."""
 
-    info, read_only, extents, identify_client = SimpleNamespace(name="vm"), False, None, None
+    info, read_only, extents, identify_client = info_of("vm"), False, None, None
 
     def __init__(self, tasks, errors, absent):
         self.errors, self.absent, self.attempts, self.now_s, self.step_s, self.outcomes = errors, absent, 0, 0, 0, []
@@ -163,6 +168,107 @@ async def test_a_wait_costs_no_attempts():
         assert await scene.outcome() is None and not scene.waits.by_volume()
 
 
+async def test_no_repeat_while_the_client_is_in_doubt(monkeypatch):
+    """However often it is asked in vain. The doubt ends with the connection, and the write is never made."""
+    monkeypatch.setattr(guests, "LATE_S", 0.001)
+    monkeypatch.setattr(guests, "WATCH_S", 1000)
+    asked = []
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.guest.watch(lambda: asked.append(None))
+        scene.send()
+        await anyio.wait_all_tasks_blocked()
+        scene.state.install(epoch=2)
+        await until(lambda: len(asked) > 20 or scene.attempts > 1, "many questions")
+        scene.guest.abandon()
+
+        assert isinstance(await scene.outcome(), TransportError) and scene.attempts == 1
+
+
+async def test_many_requests_are_repeated_in_turns():
+    """Other tasks run in between, and the only request of another volume does not queue behind them."""
+    count = 40 * guests.TURNS
+    async with scene_of([StoreError()] * (count + 1), HOST) as scene:
+        for _ in range(count):
+            scene.send()
+        other, seen = guests.GuestVolume(scene, scene.waits), []
+        other.info = info_of("other")
+        other.write(0, b"", lambda *_: seen.append(len(scene.outcomes)))
+        await until(lambda: len(scene.waits.by_volume()) == 2, "the waits")
+        scene.state.install(epoch=2)
+        steps = []
+        with anyio.fail_after(20):
+            while len(scene.outcomes) < count:
+                before = scene.attempts
+                await anyio.lowlevel.checkpoint()
+                steps.append(scene.attempts - before)
+
+        assert max(steps) <= 2 * guests.TURNS and seen[0] <= 2 * guests.TURNS
+        assert scene.outcomes == [None] * count and not scene.waits.by_volume()
+
+
+async def test_new_requests_for_an_awaited_object_take_turns():
+    """Few of them are in flight at once, and a request for another object starts at once."""
+    async with scene_of([StoreError()], HOST) as scene:
+        scene.send()
+        await until(scene.waits.by_volume, "the wait")
+        started = []
+        scene.write = lambda offset, _, done: started.append((offset, done))
+        for _ in range(3 * guests.TURNS):
+            scene.send()
+        scene.guest.write(4096, b"", None)
+        assert [offset for offset, _ in started] == [4096]
+
+        await until(lambda: len(started) > 3 * guests.TURNS, "the turns, although no attempt ends")
+        for _, done in started[1:]:
+            done(None, None)
+        await until(lambda: scene.outcomes == [None] * 3 * guests.TURNS, "the ends")
+
+
+async def test_one_request_tries_for_all(monkeypatch):
+    """While nothing changes, the attempts do not grow with the requests. All follow when that one has succeeded."""
+    monkeypatch.setattr(guests, "PAUSE_S_FIRST", 0.001)
+    monkeypatch.setattr(guests, "PAUSE_S_MAX", 0.001)
+    async with scene_of([StoreError()] * 100_000, HOST) as scene:
+        tried, flush = set(), scene.flush
+        scene.write = lambda offset, _, done: (tried.add(offset), flush(done))
+        for offset in range(20):
+            scene.guest.write(offset, b"", lambda error, _: scene.outcomes.append(error))
+        tried.clear()
+        await until(lambda: scene.attempts > 60, "the attempts")
+        assert len(tried) == 1
+
+        scene.errors.clear()
+
+        await until(lambda: scene.outcomes == [None] * 20, "the ends")
+
+
+async def test_waits_cost_linear_time(monkeypatch):
+    """No request looks at the others: neither when it begins to wait, nor when a client leaves."""
+    looks = []
+
+    class Counted(guests._Wait):
+        def __getattribute__(self, name):
+            looks.append(None)
+            return super().__getattribute__(name)
+
+    monkeypatch.setattr(guests, "_Wait", Counted)
+
+    async def looks_for(count):
+        looks.clear()
+        async with scene_of([StoreError()] * count, HOST) as scene:
+            clients = [guests.GuestVolume(scene, scene.waits) for _ in range(count)]
+            for number, client in enumerate(clients):
+                client.info = info_of(str(number))
+                client.write(0, b"", lambda error, _: scene.outcomes.append(error))
+            await anyio.wait_all_tasks_blocked()
+            for client in clients:
+                client.abandon()
+            await until(lambda: len(scene.outcomes) == count, "the ends")
+        return len(looks)
+
+    assert await looks_for(200) <= 11 * await looks_for(20)
+
+
 async def test_a_disk_that_is_given_up():
     """No epoch tells of it."""
     async with scene_of([StoreError()] * 5, DISK) as scene:
@@ -206,21 +312,23 @@ async def test_an_open_outlasts_the_session(monkeypatch):
 
 
 async def test_health_names_the_way_out():
-    """Each kind of absentee has its own command."""
+    """A host that has stepped aside can be made to serve. Health gives up nothing that guests wait for."""
     aside = Absentee("10.0.0.4:7000", is_aside=True)
     ((text, advice),) = waiting_findings([{"guests_wait": {"b": [list(HOST)]}}, {"guests_wait": {"a": [DISK, aside]}}])
 
     assert text == "guests of a, b wait for data on 10.0.0.2:7000, the disk /mnt/d of 10.0.0.3:7000, 10.0.0.4:7000"
-    assert all(one.remedy in advice for one in (HOST, DISK, aside))
+    assert advice.startswith("bring them back; ") and advice.count("dog ") == 1
+    assert "dog cluster sick-hosts --serve 10.0.0.4:7000" in advice
 
 
 async def test_a_bucket_names_the_absent_hosts():
     """A hypervolume does not wait. The HTTP front end passes the names on."""
 
-    async def explain(error):
+    async def explained(error):
         error.absent = absentees_text([HOST])
+        return error
 
     with pytest.raises(StoreError) as raised:
-        await hypervolumes._Waits(explain).completed(lambda done: done(StoreError(), None))
+        await hypervolumes._Waits(SimpleNamespace(explained=explained)).completed(lambda done: done(StoreError(), None))
 
     assert raised.value.absent == "the data may be on 10.0.0.2:7000, which is away"

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from sheepdog.api import path_exists, sync_directory
+from sheepdog.api import is_directory, path_exists, sync_directory
 
 INCOMING = "incoming"  # files that are being written
 
@@ -107,14 +107,15 @@ class Directory:
 
     def clean(self) -> None:
         """Removes the files that interrupted writers left."""
-        for path in (self._root / INCOMING).glob("*"):
-            with suppress(OSError):
-                path.unlink()
+        with suppress(OSError):  # they only take space
+            for path in (self._root / INCOMING).iterdir():
+                with suppress(OSError):
+                    path.unlink()
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
     """Creates the directory and its parents durably."""
-    if not path.is_dir():
+    if not is_directory(path):
         make_directory(path.parent)
         path.mkdir(mode, exist_ok=True)
         sync_directory(path.parent, if_supported=True)

@@ -15,7 +15,7 @@ import obstore
 from obstore import exceptions
 from obstore.store import LocalStore, S3Store
 
-from sheepdog.api import ConfigError, StoreError
+from sheepdog.api import ConfigError, StoreError, is_directory
 from sheepdog_backup.credentials import s3_settings
 from sheepdog_backup.directories import Directory, make_directory
 
@@ -190,9 +190,10 @@ def open_place(text: str, *, endpoint: str | None = None, create: bool = False) 
         try:
             if create:
                 make_directory(directory, 0o700)
+            exists = is_directory(directory)
         except OSError as error:
             raise ConfigError(f"cannot use {text} as a backup repository: {error.strerror}") from None
-        if not directory.is_dir():
+        if not exists:
             raise NoRepository(f"there is no directory {text}")
         return Place(LocalStore(directory), text, directory)
     if kind.lower() != "s3":

@@ -7,6 +7,10 @@ one write. Only a request for a dirty bitmap is a task.
 
 The requests in flight, their bytes (data of reads and writes) and the channel's send queue are bounded. While any of
 them is at its limit, the connection stops reading.
+
+A killed client's host sends the end of the connection behind all requests that it still has, and answers probes until
+then. Only a reply would reveal that the client is gone. So a connection whose requests all wait reads on, up to higher
+limits. Beyond those, it cannot tell a living client from a dead one, and ends rather than let a write be repeated.
 """
 
 from __future__ import annotations
@@ -58,6 +62,10 @@ logger = logging.getLogger(__name__)
 
 REQUESTS_MAX = 256
 INFLIGHT_BYTES_MAX = 64 * MiB
+STALLED_REQUESTS_MAX = 4096
+STALLED_BYTES_MAX = 544 * MiB  # more than QEMU's 16 requests of the largest size
+STALL_S = 0.5  # a connection at its limits is stalled if no request ends for this long
+BLIND_S = 2.0  # after a stall of this length at the higher limits, the client may have a successor
 CLIENT_POLL_S = 0.1
 HOLE_BYTES_MIN = 32 * KiB  # shorter reads are not worth a check for a hole
 EXTENTS_MAX = 16 * KiB  # descriptors in one block status reply
@@ -133,6 +141,9 @@ class Connection:
         self._inflight_bytes = 0
         self._negotiating = False  # an option is waiting, or the connection waits for proof that its client is alive
         self._paused = False
+        self._requests_max, self._bytes_max = REQUESTS_MAX, INFLIGHT_BYTES_MAX
+        self._is_watched = False  # ``_watch_stall`` runs
+        self._stalled_s = 0.0  # at a limit, since the last reply
         self._finished = False  # the client has stopped sending; closed when all its requests are answered
         self._farewell = False  # the client has sent DISC
         self._stopping = False  # the sheep is stopping, so requests that fail now get no reply
@@ -198,6 +209,9 @@ class Connection:
         if not self._inflight and not self._passing:
             self._flush()
             self._close()
+        elif self._paused and not (self._gone or self._finished):
+            self._paused = False
+            self.channel.resume_reading()  # to see the end of the connection
 
     def _close(self) -> None:
         if not self._gone and not self._closed:
@@ -265,7 +279,37 @@ class Connection:
                     self.channel.pause_reading()
                 else:
                     self.channel.resume_reading()
+            if blocked and not self._is_watched and self._exceeds(REQUESTS_MAX, INFLIGHT_BYTES_MAX):
+                self._is_watched = True
+                self.negotiation.spawn(self._watch_stall)
             return
+
+    async def _watch_stall(self) -> None:
+        """Raises the limits while no request ends."""
+        usual = REQUESTS_MAX, INFLIGHT_BYTES_MAX
+        try:
+            while not self._closing and self._exceeds(*usual):
+                is_stalled = self._stalled_s > STALL_S
+                self._requests_max, self._bytes_max = (STALLED_REQUESTS_MAX, STALLED_BYTES_MAX) if is_stalled else usual
+                self._balance()
+                await anyio.sleep(CLIENT_POLL_S)
+                self._stalled_s += CLIENT_POLL_S
+        finally:
+            self._is_watched, self._stalled_s = False, 0.0
+            self._requests_max, self._bytes_max = usual
+
+    def _is_there(self) -> bool:
+        """As ``Channel.is_there``, before a change is repeated."""
+        if self._stalled_s > BLIND_S and self._exceeds(STALLED_REQUESTS_MAX, STALLED_BYTES_MAX):
+            if not self._closed:
+                self._closed = True
+                logger.warning("nbd client %s is disconnected: too many of its requests wait", self.channel.remote)
+                self.channel.abort()
+            return False
+        return self.channel.is_there()
+
+    def _exceeds(self, requests_max: int, bytes_max: int) -> bool:
+        return self._inflight >= requests_max or self._inflight_bytes >= bytes_max
 
     async def _await_client(self) -> None:
         """Delays unread requests until their client proves alive. It may have repeated them through another sheep."""
@@ -278,8 +322,8 @@ class Connection:
     def _over(self) -> bool:
         return (
             self._negotiating
-            or self._inflight >= REQUESTS_MAX
-            or self._inflight_bytes >= INFLIGHT_BYTES_MAX
+            or self._inflight >= self._requests_max
+            or self._inflight_bytes >= self._bytes_max
             or self.channel.congested
         )
 
@@ -291,7 +335,7 @@ class Connection:
     def _flush(self) -> None:
         out = self._out
         if out:
-            self._out = []
+            self._out, self._stalled_s = [], 0.0
             if not self._gone:
                 self.channel.write(out)
 
@@ -333,7 +377,7 @@ class Connection:
     def serve(self, volume: Volume, *, read_only: bool, structured: bool, block_status: bool) -> None:
         """From now on the client sends requests for ``volume``, which this connection closes when it ends."""
         self.volume = volume
-        volume.watch(self.channel.is_there)
+        volume.watch(self._is_there)
         volume.identify_client(self.channel.remote, self.channel.local)
         self.structured = structured
         self.block_status = block_status
@@ -480,7 +524,7 @@ class Connection:
     def _begin(self, length: int = 0) -> None:
         self._inflight += 1
         self._inflight_bytes += length
-        if self._inflight >= REQUESTS_MAX or self._inflight_bytes >= INFLIGHT_BYTES_MAX:
+        if self._inflight >= self._requests_max or self._inflight_bytes >= self._bytes_max:
             self.decoder.blocked = True
 
     def _odd_read(self, flags: int, cookie: int, offset: int, length: int) -> None:

@@ -13,11 +13,23 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, cast
 
-from sheepdog.api import Buffer, Done, GrowingVolume, InvalidParameters, SheepdogError, Volume, VolumeInfo
+import anyio
+
+from sheepdog.api import (
+    Buffer,
+    Done,
+    GrowingVolume,
+    InvalidParameters,
+    SheepdogError,
+    TransportError,
+    Volume,
+    VolumeInfo,
+)
 
 logger = logging.getLogger(__name__)
 
 SECTOR_BYTES = 512
+CLIENT_S = 5.0  # its host confirms the connection within a second, or ends it
 
 type Resize = Callable[[str, int], Awaitable[object]]  # as ``Management.resize_volume``
 type Spawn = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]  # Any: what a coroutine yields
@@ -45,6 +57,7 @@ class _PaddedVolume:
     def __init__(self, volume: Volume, resize: Resize, spawn: Spawn) -> None:
         self._volume, self._resize, self._spawn = volume, resize, spawn
         self._size = volume.current_size_bytes if isinstance(volume, GrowingVolume) else lambda: volume.info.size_bytes
+        self._is_there: Callable[[], bool] = lambda: True
 
     def __getattr__(self, name: str) -> Any:  # Any: the methods that take no range
         return getattr(self._volume, name)
@@ -55,6 +68,18 @@ class _PaddedVolume:
 
     def current_size_bytes(self) -> int:
         return _rounded(self._size())
+
+    def watch(self, is_there: Callable[[], bool]) -> None:
+        self._is_there = is_there
+        self._volume.watch(is_there)
+
+    async def _await_client(self) -> None:
+        """The resize may have taken so long that the client has continued through another node."""
+        with anyio.move_on_after(CLIENT_S) as waiting:
+            while not self._is_there():
+                await anyio.sleep(CLIENT_S / 50)
+        if waiting.cancelled_caught:
+            raise TransportError("the client has left")
 
     def _stored(self, offset: int, length: int) -> tuple[int, int]:
         """The range without its padding."""
@@ -90,6 +115,7 @@ class _PaddedVolume:
                 with suppress(InvalidParameters):  # it is larger already
                     await self._resize(volume.info.name, _rounded(volume.info.size_bytes))
                 await volume.refresh()
+                await self._await_client()
             except SheepdogError as error:
                 logger.warning("cannot grow %s to whole sectors: %s", volume.info.name, error)
                 done(error, None)

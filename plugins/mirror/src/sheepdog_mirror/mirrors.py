@@ -147,7 +147,7 @@ class Mirror:
             name: _Pair(name, Claim(self._target.call, encoded, 0, notes.get(encoded, (0, ""))[1]))
             for name, encoded in ((name, encode_name(name)) for name in names)
         }
-        listed = self._source.listed()[0]
+        listed, unread_here = self._source.listed()
         self._source.remove_orphans(listed)
         for state in listed:
             if state.name in pairs and not state.snapshot:
@@ -162,6 +162,8 @@ class Mirror:
                 pairs[state.name].there[state.tag] = state
         for name, pair in pairs.items():
             try:
+                if name in unread_here:
+                    raise RequestError(f"{name} or one of its snapshots cannot be read at present")
                 if name in unread:
                     raise RequestError(f"in the other cluster {name} cannot be read at present")
                 self._admit(pair, replace)

@@ -31,13 +31,19 @@ class Copy(NamedTuple):
 
 def copies(cluster: VolumeStates) -> list[Copy]:
     """The mirrors in a cluster, sorted by name."""
+    return _copies(cluster)[0]
+
+
+def _copies(cluster: VolumeStates) -> tuple[list[Copy], list[str]]:
+    """Also returns the names of which a volume or snapshot cannot be read at present."""
     notes = {
         decode_name(name): note
         for name, (_, text) in orders.settings(cluster.call, INCOMPLETE).items()
         if (note := unpack_note(text)) is not None
     }
     states: dict[str, list[VolumeState]] = {name: [] for name in notes}
-    for state in cluster.listed()[0]:
+    listed, unread = cluster.listed()
+    for state in listed:
         if state.name in notes:
             states[state.name].append(state)
     found = []
@@ -46,7 +52,7 @@ def copies(cluster: VolumeStates) -> list[Copy]:
         tag = newest(tag for tag in sizes if time_of(tag))
         since = note.until if tag and note.until and note.arriving != tag else time_of(tag)
         found.append(Copy(name, sizes.get(tag, 0), since, tag, note.arriving not in ("", *sizes)))
-    return found
+    return found, unread
 
 
 def promote(cluster: VolumeStates, name: str) -> Copy:
@@ -66,18 +72,24 @@ def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy |
     All copies are closed to runs in one step, so those that a run has sent together show the same moment.
     """
     results: dict[str, Copy | RequestError] = {}
-    before = {copy.name: copy for copy in copies(cluster)}
+    found, unread = _copies(cluster)
+    before = {copy.name: copy for copy in found}
     for name in names:
         if name not in before:
             results[name] = VdiNotFound(f"{name} is not a mirror of a volume in another cluster")
+        elif name in unread:
+            results[name] = _out_of_reach(name)
         elif not before[name].tag:
             results[name] = VdiNotFound(f"no complete state of {name} has arrived yet")
     notes = _close(cluster, [name for name in names if name not in results])
-    closed = {copy.name: copy for copy in copies(cluster)}
+    found, unread = _copies(cluster)
+    closed = {copy.name: copy for copy in found}
     for name in names:
         if name in results:
             continue
         try:
+            if name in unread:
+                raise _out_of_reach(name)
             claim = Claim.look(cluster.call, encode_name(name))
             note = unpack_note(claim.note)
             if name not in closed or note is None or claim.note != notes.get(name):
@@ -88,6 +100,13 @@ def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy |
         except RequestError as error:
             results[name] = error
     return {name: results[name] for name in names}
+
+
+def _out_of_reach(name: str) -> RequestError:
+    return RequestError(
+        f"the newest state of {name} may be one that cannot be read at present. Bring back the absent hosts and disks, "
+        "or clone one of the readable snapshots that 'dog vdi list' shows"
+    )
 
 
 def _close(cluster: VolumeStates, names: Sequence[str]) -> dict[str, str]:

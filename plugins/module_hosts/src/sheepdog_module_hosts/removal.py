@@ -60,6 +60,8 @@ class HostRemoval:
         if lost:
             given_up = await self._check_lost(survey, nodes, present, force=force)
         else:
+            if any(node.lacks_disks or survey.health.get(node.id, {}).get("absent_disks") for node in nodes):
+                given_up = await self._check_absent_disks(survey, nodes, force=force)
             await self._check_drained(survey, nodes, present, force=force)
         self._surveyor.check_unchanged(survey)
         await self._take_votes(survey, nodes, away)
@@ -107,6 +109,15 @@ class HostRemoval:
                     f"{node_names(present)} still has data of {later.affected.get(word, 'volumes')} that the other "
                     "nodes lack; see 'dog cluster health'"
                 )
+
+    async def _check_absent_disks(self, survey: Survey, nodes: Collection[Node], *, force: bool) -> str:
+        """A node without its disks looks drained, but they may have whatever the cluster cannot read."""
+        if not (affected := survey.census.affected.get("unreadable")):
+            return ""
+        loss = f"the absent disks of {node_names(nodes)} may have the only copy of data of {affected}"
+        if not force:
+            raise unsafe(f"{loss}. Bring them back; if that is impossible, --force gives the data up")
+        return loss
 
     async def _check_lost(self, survey: Survey, nodes: Collection[Node], present: list[Node], *, force: bool) -> str:
         """Returns what the removal gives up, which is nothing without ``force``."""

@@ -41,10 +41,9 @@ def about_health(state: ClusterState, news: Sequence[Condition], sender: str, mi
     mentioned = {node for one in findings for node in NODE.findall(one[1])}
     for node in down_nodes(state):
         if node not in mentioned:
-            lines += [
-                f"* {named(node)} is down",
-                f"  restart it; if it is permanently lost: dog node remove --lost {node}",
-            ]
+            # A broken cluster may need that node's data.
+            removal = f"; if it is permanently lost: dog node remove --lost {node}" * (state.health != "broken")
+            lines += [f"* {named(node)} is down", f"  restart it{removal}"]
     lines += [""] * bool(lines[-1])
     if missed:
         lines.append(f"An earlier message could not be delivered: {missed}")

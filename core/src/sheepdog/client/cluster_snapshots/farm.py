@@ -28,7 +28,11 @@ from sheepdog.model.farm import (
 )
 from sheepdog.model.ids import is_inode
 from sheepdog.model.inode import InodeHeader
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import (
+    is_directory,
+    path_exists,
+    sync_directory,
+)
 
 Buffer = bytes | bytearray | memoryview
 
@@ -48,10 +52,10 @@ class Farm:
         self._path = path
         self._objects = os.path.join(path, OBJECTS_NAME)
         self._log_path = os.path.join(path, LOG_NAME)
-        if os.path.exists(path) and not os.path.isdir(path):
-            reason = os.strerror(errno.ENOTDIR)
-            raise FarmError(f"Path is not a directory: {path}\nFail to create directory: {reason}")
         try:
+            if path_exists(path) and not is_directory(path):
+                reason = os.strerror(errno.ENOTDIR)
+                raise FarmError(f"Path is not a directory: {path}\nFail to create directory: {reason}")
             os.makedirs(path, 0o700, exist_ok=True)
             os.makedirs(self._objects, 0o700, exist_ok=True)
             for number in range(256):
@@ -161,8 +165,10 @@ class Farm:
     def _store(self, data: Buffer) -> bytes:
         digest = digest_of(data)
         path = self._file(digest)
-        if not os.path.exists(path):
-            self._write(path, data)
+        with suppress(OSError):  # an unreadable file is written again, which reports a lasting error
+            if path_exists(path):
+                return digest
+        self._write(path, data)
         return digest
 
     def _load(self, digest: bytes) -> bytes:

@@ -263,8 +263,17 @@ class Admin:
         """
         await self._sequencer.submit(RECOVERED, epoch=epoch, node=self._state.me.id.pack())
 
+    async def withdraw_recovered(self, epoch: int) -> None:
+        """Every member learns that this sheep is no longer ready for the end of the epoch's kept ring.
+
+        :raises ClusterError: it may not have been announced.
+        """
+        await self._sequencer.submit(RECOVERED, epoch=epoch, node=self._state.me.id.pack(), withdrawn=True)
+
     async def _apply_recovered(self, fields: Fields, sender: NodeId) -> None:
-        self._backend.recovery.completed(messages.integer(fields, "epoch"), messages.node_id_field(fields, "node"))
+        recovery = self._backend.recovery
+        apply = recovery.withdrawn if fields.get("withdrawn") else recovery.completed
+        apply(messages.integer(fields, "epoch"), messages.node_id_field(fields, "node"))
 
     # ---- defaults and volumes' states
 

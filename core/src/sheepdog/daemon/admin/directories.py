@@ -67,4 +67,5 @@ class Directories:
         incomplete = recovery.has_lost_disk and recovery.status().unfinished
         if progress.ctime != self._state.ctime:
             return Activity(changes, incomplete=incomplete)
-        return Activity(changes, progress.clean_epoch, progress.lossy, incomplete)
+        lossy = progress.lossy if progress.unrestored_until else min(progress.lost, max(progress.clean_epoch - 1, 0))
+        return Activity(changes, progress.clean_epoch, lossy, incomplete)

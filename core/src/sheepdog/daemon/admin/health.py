@@ -119,6 +119,8 @@ class Health:
         ``hardware``: see ``model.drives``. ``grown``: path -> bytes of its device that its file system does not use.
         ``gateway``: it was started as one. ``absent_disks``: the paths of the disks for which it waits.
         ``guests_wait``: volume -> the fields of each ``Absentee`` for which its guests wait on this node.
+        ``counts_losses``: it knows ``GivingUp``.
+        ``abstains``: its Raft voter has lost its log, and cannot help to elect a leader.
         ``serving_on``: node -> why it cannot step aside for the operator.
         ``shortages``: each a ``Shortage`` as a list. ``local_access``: ``socket`` or ``loopback``; empty for a
         sheep that does not ask for certificates. ``recovery`` also has ``clean_epoch`` and ``lacking`` as in
@@ -167,9 +169,12 @@ class Health:
                 disk.path: (disk.usage.used_bytes + disk.usage.free_bytes, disk.usage.free_bytes) for disk in disks
             },
             "failed": dict(backend.failed),
+            "counts_losses": True,
             "driver": await self._membership.driver_words(),
             "codings": {policy: coding.plugin for policy, coding in state.codings.items()},
         }
+        if await self._membership.abstains():
+            facts["abstains"] = True
         if proof is not None:
             facts["certificate"] = {"file": proof.certificate, "due": proof.due_s, "ends": proof.ends_s}
         for source in self.sources:

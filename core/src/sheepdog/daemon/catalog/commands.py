@@ -25,9 +25,9 @@ from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock
+from sheepdog.daemon.interfaces import Absences
 from sheepdog.daemon.metadata.changes import requested_changes
 from sheepdog.daemon.metadata.codings import Codings
 from sheepdog.daemon.requests.decoding import command_of, decode
@@ -86,7 +86,7 @@ class Commands:
         attachments: VolumeAttachments,
         report: Handler,
         gate: Callable[[Command, Handler], Awaitable[Fields]],
-        absentees: Absentees,
+        absences: Absences,
     ) -> None:
         """
         :param report: the handler of the command ``job``.
@@ -101,7 +101,7 @@ class Commands:
         self.before_deletion: list[Callable[[ClusterLock, LookupResult], Awaitable[bool]]] = []
         """See ``Catalog.before_deletion``."""
         self._gate = gate
-        self._absentees = absentees
+        self._absences = absences
         self._known: dict[str, tuple[type[Command], Handler]] = {}
         self.add(commands.Users, self._users)
         self.add(commands.Delete, self._delete)
@@ -160,11 +160,10 @@ class Commands:
         try:
             return Response(body=cbor2.dumps(await self.answer(command, fields)))
         except SheepdogError as error:
-            if error.result in (Result.EIO, Result.NO_OBJ, Result.VDI_READ):
-                await self._absentees.explain(error)
+            cause = await self._absences.explained(error)
             level = logging.DEBUG if command == "describe" else logging.INFO
-            logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), error)
-            return _refusal(error)
+            logger.log(level, "command=%s name=%s was refused: %.2000s", command, _NAME.repr(fields.get("name")), cause)
+            return _refusal(cause)
 
     async def delete(self, which: Which, how: How) -> int:
         """Deletes a volume or snapshot. Returns the vid whose objects are being freed; 0 if it went into the trash.

@@ -34,7 +34,7 @@ from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.vdi_table import Going
-from sheepdog.errors import ObjectNotFound, ProtocolError, SheepdogError
+from sheepdog.errors import ObjectAbsent, ObjectNotFound, ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import FIELDS_BYTES, InodeHeader
@@ -93,7 +93,7 @@ class Deletions(Kind):
         self._half_done = half_done
         self._runner = runner
         self._unsearched = False  # replicated: there may be more than ``state.vdis.going`` says
-        self._freed_since: set[int] = set()  # vids freed since the outage, while the search lasts
+        self._freed_since: set[int] = set()  # vids that are known to be freed, while the search lasts
         self._ended = anyio.Event()
         self._returned = ReturnedReferences(state, sequencer, objects, half_done)
         self._returning = anyio.Lock()
@@ -271,7 +271,7 @@ class Deletions(Kind):
             for one in reversed(line):
                 if one != vid and (not self._untouched(one) or self.is_postponed(one)):
                     continue
-                with suppress(ObjectNotFound):  # its own job deals with that
+                with suppress(ObjectNotFound, ObjectAbsent):  # its own job deals with that
                     header = await self._header(one)
                     await self._returned.give_back(header, partial(self._may_return, one, header.parent_vdi_id))
                 self._clearing.add(one)
@@ -303,18 +303,30 @@ class Deletions(Kind):
         return InodeHeader.unpack(await self._objects.read(inode_oid(vid), 0, FIELDS_BYTES))
 
     async def _search(self) -> None:
-        """Resumes the deletions that a stop of all sheep has interrupted."""
-        picture = self._state.vdis.picture()
+        """Resumes the deletions that a stop of all sheep has interrupted.
+
+        :raises ObjectAbsent: the search must read an inode again. It has resumed all other deletions.
+        """
+        picture, absent = self._state.vdis.picture(), None
         for vid in picture.unspent(picture.deleted):
+            if vid in self._freed_since:
+                continue
             try:
                 header = await self._header(vid)
             except ObjectNotFound:
+                continue  # the sweep frees the objects of a deleted volume that no job frees
+            except ObjectAbsent as error:
+                absent = absent or error
                 continue
-            if header.is_deleted and header.vdi_size and vid not in self._state.vdis.going:
+            if header.is_deleted and not header.vdi_size:
+                self._freed_since.add(vid)
+            elif header.is_deleted and vid not in self._state.vdis.going:
                 logger.info("resuming the interrupted deletion of vid=%x", vid)
                 async with self._sequencer.exclusive() as lock:
                     if vid in self._state.vdis.deleted:
                         await lock.finish(DELETING, vid=vid)
+        if absent is not None:
+            raise absent
         await self._sequencer.submit(SEARCHED)
 
     # ---- state transfer

@@ -10,7 +10,7 @@ import cbor2
 
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.interfaces import Absences, Backend, PeerCaller
 from sheepdog.daemon.requests.member_commands import request_of
 from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import vid_of
@@ -37,9 +37,10 @@ class ObjectSearch:
     _membership: Membership
     _backend: Backend
     _peers: PeerCaller
+    _absences: Absences
 
     async def find(self, numbers: Collection[int]) -> list[int]:
-        """The ids of all objects with these numbers, in order.
+        """The ids of the members' objects with these numbers, in order. Absent hosts may have others.
 
         :raises SheepdogError: a member does not answer.
         """
@@ -49,8 +50,17 @@ class ObjectSearch:
         return sorted(found)
 
     async def serve_cluster(self, command: commands.FindAttributes) -> Fields:
-        """Answers a client."""
-        return _page(await self.find(command.numbers), command.after)
+        """Answers a client. ``away`` has the numbers whose list may be incomplete, each with the reason."""
+        oids, away = await self.find_attributes(command.numbers)
+        return _page(oids, command.after) | ({"away": away} if away else {})
+
+    async def find_attributes(self, numbers: Collection[int]) -> tuple[list[int], dict[int, str]]:
+        """The results of ``find`` and of ``Absences.attributes``, for the same members."""
+        while True:
+            epoch = self._membership.state.epoch
+            oids, away = await self.find(numbers), await self._absences.attributes(numbers)
+            if epoch == self._membership.state.epoch:
+                return oids, away
 
     async def serve_member(self, command: commands.Objects) -> Fields:
         """Answers another sheep."""

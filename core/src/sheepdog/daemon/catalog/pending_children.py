@@ -1,6 +1,7 @@
 """Tracks unfinished snapshots, clones and rollbacks on all members, and resolves them if their sheep dies.
 
-The next operation under the cluster-wide lock completes a child whose inode exists, and rolls back one that has none.
+The next operation under the cluster-wide lock completes a child whose inode exists, and rolls back one that has none,
+or a corrupt one.
 If one inode of a group snapshot is missing, the whole group is rolled back. Only a crash of all sheep at that moment
 can split a group, because the marks in the inodes do not record it. While an inode that is needed cannot be read, the
 child stays unfinished, and only the names of its own volumes cannot be looked up.
@@ -32,7 +33,16 @@ from sheepdog.daemon.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.interfaces import Objects, Spawn
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ClusterError, ClusterUnavailable, ObjectNotFound, ProtocolError, RequestError, SheepdogError
+from sheepdog.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    ObjectAbsent,
+    ObjectNotFound,
+    ProtocolError,
+    RequestError,
+    SheepdogError,
+    StoreError,
+)
 from sheepdog.model.absentees import absentees_text
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
@@ -125,12 +135,19 @@ class PendingChildren:
         base, retired = self.known[vid]
         try:
             _, pending = await read_pending(self._objects, vid)
-        except ObjectNotFound:
+        except (ObjectNotFound, ObjectAbsent) as error:
             # A volume becomes a snapshot only after its child has an inode.
-            if await self._is_snapshot(retired) and await self._absentees.of([inode_oid(vid)]):
+            if isinstance(error, ObjectAbsent) and await self._is_snapshot(retired):
                 raise
             logger.warning("vid=%x was prepared but never created, rolling it back", vid)
             return await self.undo(lock, vid, retired)
+        except StoreError as error:
+            if error.result != Result.EIO or not self._state.thin:
+                raise
+            if not await self._is_snapshot(retired):
+                logger.warning("the creation of vid=%x was interrupted and its inode is corrupt, rolling it back", vid)
+                return await self.roll_back(lock, vid)
+            pending = None  # it is the working volume now, and can be rolled back or deleted like any corrupt one
         if pending is None:
             await lock.change(CREATED, vid=vid, base=base, retired=retired)
         elif await self._is_lost(base) or await self._is_lost(retired):
@@ -145,8 +162,8 @@ class PendingChildren:
             return False
         try:
             await read_pending(self._objects, vid)
-        except ObjectNotFound:
-            return not await self._absentees.of([inode_oid(vid)])
+        except (ObjectNotFound, ObjectAbsent) as error:
+            return isinstance(error, ObjectNotFound)
         return False
 
     async def _is_snapshot(self, vid: int) -> bool:
@@ -154,15 +171,17 @@ class PendingChildren:
         return bool(vid) and not await self._is_lost(vid) and (await read_pending(self._objects, vid))[0].is_snapshot
 
     async def _resolve_group(self, lock: ClusterLock, group: Sequence[int]) -> None:
-        """Rolls the whole group back if an inode is missing, because none of it can have been completed then.
+        """Rolls the whole group back if an inode is missing or corrupt, and none of it has been completed.
 
-        An inode also seems to be missing while its hosts are away. But a volume becomes a snapshot only after all
-        children have their inodes, so nothing is removed unless each volume shows that it has not.
+        An inode whose hosts are away may exist. But a volume becomes a snapshot only after all children have their
+        inodes, so nothing is removed unless each volume shows that it has not.
         """
         for vid in group:
             try:
                 await read_pending(self._objects, vid)
-            except ObjectNotFound:
+            except StoreError as error:
+                if not (isinstance(error, ObjectNotFound) or (error.result == Result.EIO and self._state.thin)):
+                    raise
                 for other in group:
                     if await self._is_snapshot(self.known[other][1]):
                         return

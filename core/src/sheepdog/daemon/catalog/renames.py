@@ -18,7 +18,7 @@ from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock
 from sheepdog.daemon.interfaces import Spawn
-from sheepdog.errors import InvalidParameters, ObjectNotFound, SheepdogError, VdiExists
+from sheepdog.errors import InvalidParameters, ObjectAbsent, ObjectNotFound, SheepdogError, VdiExists
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import INDEX_MASK, inode_oid
@@ -73,6 +73,7 @@ class Renames:
             vdis.refuse_renaming(target)
             for known_vid in self._called(name):
                 await vdis.header(known_vid)  # an inode that cannot be read cannot be written either
+            await self._all_attributes(name)
             # An interrupted creation leaves settings without a volume. With its note, a repetition would replace ours.
             left = [Change(one, target, None) for one in _OF_CREATIONS if vdis.settings.text(one, target) is not None]
             await vdis.settings.change([*left, Change(RENAMING, name, decode_name(target))])
@@ -112,9 +113,18 @@ class Renames:
 
     # ---- attributes, which are stored under the hash of the volume's name
 
+    async def _all_attributes(self, name: bytes) -> list[int]:
+        """:raises ObjectAbsent: absent hosts may have some, which would stay behind under the former name."""
+        oids, away = await self.attributes.find_attributes([vdi_hash(name)])
+        for text in away.values():
+            error = ObjectAbsent(f"the attributes of {decode_name(name)} cannot be listed; {text}")
+            error.absent = text
+            raise error
+        return oids
+
     async def _move_attributes(self, name: bytes, target: bytes) -> None:
         objects = self._vdis.objects
-        for oid in await self.attributes.find([vdi_hash(name)]):
+        for oid in await self._all_attributes(name):
             attribute = Attribute.unpack(bytes(await objects.read(oid, 0, ATTRIBUTE_BYTES)))
             if attribute.name != name:
                 continue

@@ -22,7 +22,7 @@ from sheepdog.daemon.catalog.pending_children import PendingChildren
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.interfaces import Objects
 from sheepdog.daemon.state import SheepState
-from sheepdog.errors import ObjectNotFound
+from sheepdog.errors import ObjectAbsent, ObjectNotFound
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import (
     MAP_ENTRIES,
@@ -75,8 +75,8 @@ class ReturnedReferences:
                     if not (self._takes(parent) and wanted() and await self._half_done.complete_children(lock, parent)):
                         return
                     await self._step(vid, parent, first, min(STEP_ENTRIES, len(entries) - first))
-        except ObjectNotFound:
-            pass  # an inode of the family is on absent nodes, which must not hold the deletion up
+        except (ObjectNotFound, ObjectAbsent):
+            pass  # an inode of the family is lost or on absent nodes, which must not hold the deletion up
 
     def _takes(self, parent: int) -> bool:
         """An unfinished child tells by a digest of the parent's pairs whether it has been counted (``vdi_child``)."""

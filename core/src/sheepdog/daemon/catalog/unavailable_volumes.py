@@ -3,7 +3,7 @@
 All replicas of an inode may be absent, briefly or for good. The volume table still has the name, so the volume is
 listed, its name stays reserved, and an operator can delete it.
 
-The volume is *unavailable* while a sheep that held its inode in some epoch is absent, and *lost* otherwise.
+The volume is *unavailable* while a sheep or a disk that may have its inode is absent, and *lost* otherwise.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class Absence:
             if known is None or not (known.name or known.snap_id):
                 continue
             rings = rings or await self._rings()
-            away = self._away(vid, rings)
+            away = self._away(vid, rings) or tuple(map(str, await self._absentees.of([inode_oid(vid)])))
             volumes.append(
                 AbsentVdi(
                     vid=vid,

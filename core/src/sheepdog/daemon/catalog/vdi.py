@@ -337,8 +337,11 @@ class Vdis(Lookups):
                         raise
                 else:
                     await lock.finish(CHANGED, vid=vid)
-                    return
-            await lock.finish(ALTERED, vid=vid, copies=copies, shift=shift)
+                    break
+            else:
+                await lock.finish(ALTERED, vid=vid, copies=copies, shift=shift)
+        if known and copies < known.copies:
+            await self.barrier.wait()  # every member has noted the lower count, before another one can hide it
 
     # ---- deletion
 

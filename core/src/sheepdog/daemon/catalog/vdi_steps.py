@@ -170,8 +170,10 @@ class VdiSteps:
         copies = messages.integer(fields, "copies")
         shift = messages.integer(fields, "shift") or known.block_size_shift
         self._state.vdis.put(replace(known, copies=copies, copy_policy=0, unit_shift=0, block_size_shift=shift))
-        self._backend.recovery.copies_changed(vid, known.copies or self._state.copies, copies)
+        self._backend.recovery.copies_changed(vid, before := known.copies or self._state.copies, copies)
         self.opened.changed(vid)
+        if copies < before:
+            await self._backend.recovery.note_lowered({vid: copies})
 
     async def _apply_changed(self, fields: Fields, sender: NodeId) -> None:
         self._names.forget(_vid(fields, "vid"))

@@ -148,7 +148,11 @@ class SchemeSwitch:
             if self._staging is not None:
                 self._staging.switched(messages.text(fields, "token"))
 
+        replicated = (one for one in filter(None, map(state.vdis.get, vids)) if not (one.copy_policy or policy))
+        lowered = {one.vid: copies for one in replicated if copies < one.copies}
         await self._vdis.membership.begin_epoch(switch)
+        if lowered:
+            await self._backend.recovery.note_lowered(lowered)
         # The switch is durable before this member can learn that the old shards may go.
         self._vdis.settings.record()
         await self._vdis.settings.ensure_stored()

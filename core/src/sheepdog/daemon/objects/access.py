@@ -9,6 +9,7 @@ from typing import Any
 import anyio
 
 from sheepdog.contracts.store import Buffer
+from sheepdog.daemon.interfaces import Absences
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.requests.client import LOCK_STANDS, Client
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -24,6 +25,8 @@ class ObjectAccess:
         self._gateway = gateway
         self._batcher = batcher
         self._fenced: set[NodeId] = set()
+        self.absences = Absences()
+        """Is replaced when the control plane exists, which knows the absent hosts."""
 
     def _client(self, host: str | None) -> Client | None:
         """A ``Client`` for that host. All share one set of fences, because the requests are this sheep's own."""
@@ -67,14 +70,15 @@ class ObjectAccess:
 
     async def read(self, oid: int, offset: int, length: int) -> Buffer:
         """Returns ``length`` bytes. Bytes beyond the stored size read as zeros."""
-        data: Buffer = await self._done(oid, lambda done: self._gateway.submit_read(oid, offset, length, done))
+        submit = partial(self._gateway.submit_read, oid, offset, length)
+        data: Buffer = await self.absences.certain(oid, partial(self._done, oid, submit))
         return data
 
     async def write(self, oid: int, offset: int, data: Buffer, *, host: str | None = None) -> None:
         """Writes to all current replica nodes. A write to a block map drops the references that it replaces."""
         try:
             submit = partial(self._gateway.submit_write, oid, offset, data, checked=False, client=self._client(host))
-            await self._change(oid, submit)
+            await self.absences.certain(oid, partial(self._change, oid, submit))
         except SheepdogError as error:
             error.unwritten = oid
             raise

@@ -78,11 +78,12 @@ class BatchDecoder:
         return start
 
     def _reads(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
-        """Serves reads. Local replicas and shards in the page cache are read straight into the response."""
+        """Serves reads. What a classic store has in the page cache is read straight into the response."""
         gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
         of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
         may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
-        read = None if shards is None or shards.gate or shards.withholds else shards.store.try_read_into
+        is_open = shards is not None and not (shards.gate or shards.withholds or shards.store.locate)
+        read = shards.store.try_read_into if shards is not None and is_open else None
         stats, plain = self._stats.gateway if of_client else self._stats.peer, placer.plain()
         responses: list[Buffer] = []
         first, total = start, 0
@@ -122,10 +123,15 @@ class BatchDecoder:
                         connection.flush()
                         responses = []
                     continue
-            if not of_client:
-                break
+            if not of_client and (shards is None or key is None or not policy):
+                break  # a replica that is missing may have to be fetched
             stats.active += 1
             connection.began(length)
+            total += length
+            start += HEADER_BYTES
+            if shards is not None and key is not None and not of_client:
+                shards.read(key, offset, length, partial(self._shard_read, connection, epoch, id_, length))
+                continue
             done: loads.Done = partial(self._ended, connection, READ_OBJ, id_, oid, length)
             if timing is not None:
                 done = timing.timed(loads.READ, vid_of(oid), length, done)
@@ -133,8 +139,6 @@ class BatchDecoder:
                 gateway.submit_read(oid, offset, length, done, copies=copies)
             except Exception as error:
                 done(self._dispatcher.failed(READ_OBJ, error).result, None)
-            total += length
-            start += HEADER_BYTES
         if len(responses) == 1 and start == end:
             connection.send_now(responses[0])
         elif responses:
@@ -144,6 +148,13 @@ class BatchDecoder:
         stats.by_opcode[opcode] += (start - first) // HEADER_BYTES
         stats.tx_bytes += total
         return start
+
+    def _shard_read(
+        self, connection: ClientConnection, epoch: int, id_: int, length: int, result: int, data: Any
+    ) -> None:  # Any: the bytes of a successful read
+        self._stats.peer.active -= 1
+        result = as_of(epoch, self._state.epoch, result)
+        connection.ended(READ_PEER, id_, length, result, None if result else data)
 
     def _client_writes(self, connection: ClientConnection, view: memoryview, start: int, end: int) -> int:
         submit, may_hold = self._gateway.submit_write, self._dispatcher.may_hold

@@ -13,7 +13,10 @@ replicas and the view of each cached write until a later round has confirmed it:
 * If the cluster stopped instead, it resumes with the replicas as they are, and any one of them may win the resync. A
   single crashed replica then puts the write in doubt.
 
-The next flush of the volume through this sheep reports a write that cannot be confirmed, once, as EIO. A flush whose
+While all nodes of a write are away, it is neither confirmed nor lost: a node that has stopped cleanly returns with its
+verifier. In a thin cluster, the volume's flushes then end with HALT, for which a guest waits (``volume_io.guests``).
+
+The next flush of the volume through this sheep reports a write that can never be confirmed, once, as EIO. A flush whose
 client has gone meanwhile does not count, because the client repeats it.
 """
 
@@ -34,6 +37,7 @@ from sheepdog.daemon.requests.retries import RETRYABLE, as_of, collect
 from sheepdog.daemon.state import OK
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.node import NodeId
+from sheepdog.model.settings import REMOVED
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import CacheFlush
 from sheepdog.wire.results import Result
@@ -114,7 +118,8 @@ class Flushes:
     def flush(self, vid: int, done: Done, *, report: bool = True, client: Client | None = None) -> None:
         """Calls ``done(result, None)`` when all writes to the volume that any sheep has acknowledged are durable.
 
-        :param report: fail with EIO if writes through this sheep were lost. Otherwise a later flush does.
+        :param report: fail with EIO if writes through this sheep were lost, or with HALT and their oids if only absent
+            nodes have them. Otherwise a later flush does.
         """
         if self.concerns(vid):
             self._waiting.append((self._name(vid) if report else None, client, done))
@@ -214,21 +219,39 @@ class Flushes:
         self._due = self._parked.now + CONFIRM_S
         failed = set() if result else self._take_losses(waiting)
         self._unconfirmed = self._lost | {vid_of(oid) for oid, _ in (*self._written, *self._unreachable)}
+        away: dict[bytes | None, set[int]] = {}
+        for oid, _ in self._unreachable:
+            away.setdefault(self._name(vid_of(oid)), set()).add(oid)
         for name, _, done in waiting:
-            done(Result.EIO if name in failed else result, result == Result.EIO or None)
+            if result or name in failed:
+                done(result or Result.EIO, result == Result.EIO or None)
+            elif name is not None and name in away:
+                done(Result.HALT, sorted(away[name]))
+            else:
+                done(0, None)
         if self._waiting:
             self._start_round()
 
     def _take_losses(self, waiting: _Waiting) -> set[bytes | None]:
-        """The volumes that have unconfirmed writes.
+        """The volumes that have writes which can never be confirmed.
 
         Forgets those writes whose loss a connected client will learn of.
         """
-        vids = self._lost | {vid_of(oid) for oid, _ in self._unreachable}
+        hopeless = [key for key, nodes in self._unreachable.items() if not self._may_return(nodes)]
+        vids = self._lost | {vid_of(oid) for oid, _ in hopeless}
         heard = {name for name, client, _ in waiting if name and (client is None or (client.open and client.patient))}
         reported = {vid for vid in vids if self._name(vid) in heard}
         for vid in sorted(reported):
             logger.error("vid=%x: a flush fails, because the nodes that had cached its writes crashed or left", vid)
         self._lost -= reported
-        self._unreachable = {key: nodes for key, nodes in self._unreachable.items() if vid_of(key[0]) not in reported}
+        for key in hopeless:
+            if vid_of(key[0]) in reported:
+                del self._unreachable[key]
         return {self._name(vid) for vid in vids} - {None}
+
+    def _may_return(self, nodes: tuple[NodeId, ...]) -> bool:
+        """Whether the cluster waits for one of these nodes. A member that runs without its disks has lost its cache."""
+        state = self._state
+        removed = state.settings.of(REMOVED)
+        members = {node.id for node in state.ring.nodes}
+        return state.thin and any(node not in members and node.text.encode() not in removed for node in nodes)

@@ -212,7 +212,10 @@ class PeerRequests:
         def seen(result: int, content: Buffer | None) -> None:
             respond(result, None if content is None else part_of(content, request.offset, length))
 
-        shards.read(key, request.offset, length, done, to_send=True)
+        if connection in self._fences.incoming:
+            shards.read(key, request.offset, length, done, to_send=True)
+        else:  # ``dog vdi check``
+            shards.inspect(key, request.offset, length, done)
 
     def _read_version(self, key: ShardKey, connection: ClientConnection, request: Request) -> None:
         def done(result: int, data: Any, variant: bytes) -> None:  # Any: the bytes on success

@@ -36,6 +36,7 @@ import random
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any, TypeAlias
 
 import anyio
@@ -60,6 +61,7 @@ from sheepdog.daemon.storage.undo_memory import (
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreError, StoreFull, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
+from sheepdog.toolkit.filestore.io import BLOCK_BYTES, nonzero_runs
 from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import UndoDecision, UndoHello, UndoQuery
 from sheepdog.wire.results import Result
@@ -85,6 +87,8 @@ class ShardUndo:
         """:param start: a number that grows with each start of this sheep."""
         self._state = state
         self.start = start
+        self.defer_rollback: Callable[[LocalStore, Record], bool] = lambda *_: False
+        """Leaves a rollback to an absent disk, if that may have the shard. It runs on a worker thread."""
         self._divergent = divergent
         self._peers = peers
         self._shards = shards
@@ -342,9 +346,13 @@ class ShardUndo:
                 self.forget(oid)
             done(result, None)
 
+        def roll_back() -> None:
+            if not self.defer_rollback(store, record):
+                put_back(store, record, durable)
+
         self.memory.doubt(record.key, record.number)
         shards.rolled_back.add(oid)
-        shards.run(record.key, lambda: put_back(store, record, durable), ended)
+        shards.run(record.key, roll_back, ended)
 
     def epoch_is_clean(self, epoch: int) -> None:
         """Drops the decisions that only a rebuild from the shards of earlier epochs needs."""
@@ -450,20 +458,18 @@ class ShardUndo:
         self._peers.link(node).request(decision, self._state.epoch, lambda response: done(response.result))
 
 
-def put_back(store: LocalStore, record: Record, durable: bool) -> None:
-    """Restores the shard's old bytes, whether it is live or has become stale. It runs on a worker thread."""
+def put_back(store: LocalStore, record: Record, durable: bool, *, has_kept: bool = False) -> None:
+    """Restores the shard's old bytes, whether it is live or has become stale. It runs on a worker thread.
+
+    :param has_kept: the store has released no old content since the change. If that is gone, the shard has it already.
+    """
     key, log = record.key, store.log
 
     def write() -> bool:
         """Returns False if the old content is gone."""
         for offset, old in record.pieces:
-            try:
-                store.write(key, old, offset_bytes=offset, durable=durable)
-            except StoreFull:
-                if any(old):
-                    raise
-                store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)  # it had been zeros
-        if record.exchange is None or store.put_back(key, record.exchange.old, durable=durable):
+            _restore_range(store, key, offset, memoryview(old), durable)
+        if record.exchange is None or store.put_back(key, record.exchange.old, durable=durable) or has_kept:
             return True
         # The old file's disk was removed, or the file was deleted. The other shards allow a rebuild.
         logger.warning("oid=%016x: shard %d cannot be rolled back, and will be rebuilt", key.oid, key.index)
@@ -500,6 +506,23 @@ def put_back(store: LocalStore, record: Record, durable: bool) -> None:
         raise StoreBusy(f"oid={key.oid:016x} is being moved")
     if log is not None:
         log.drop_undo(key)
+
+
+def _restore_range(store: LocalStore, key: ShardKey, offset: int, old: memoryview, durable: bool) -> None:
+    """In a thin store, the zeros become holes again, unless the shard is reserved."""
+    try:
+        store.write(key, old, offset_bytes=offset, durable=durable)
+    except StoreFull:
+        if any(old):
+            raise
+        store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)
+        return
+    if store.checksummed is not None and not store.reserved(key):
+        bounds = [0, *chain.from_iterable(nonzero_runs(old, offset)), len(old)]
+        for begin, end in zip(bounds[::2], bounds[1::2], strict=True):
+            if end - begin >= BLOCK_BYTES:
+                with suppress(StoreFull):  # the content is right without it
+                    store.discard(key, offset_bytes=offset + begin, length_bytes=end - begin, durable=durable)
 
 
 def _retire_revived(store: LocalStore, records: Iterable[Record]) -> None:

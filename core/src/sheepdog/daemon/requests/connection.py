@@ -4,6 +4,9 @@ All of them speak the same protocol on the same port. A connection keeps no stat
 flight, and a malformed stream closes it. If a client has too much in flight, or does not read its replies, the sheep
 stops reading from it until that has drained. Other sheep may have any number of requests in flight. Their own clients'
 limits bound that number, and two sheep that stopped reading until the other responded would deadlock.
+
+A killed client's host sends the end of the connection behind all requests that it still has. So a connection that has
+neither been read nor answered for ``LATE_S`` may be dead, and is ended before one of its changes is repeated.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Protocol, TypeAlias
 
 from sheepdog.contracts.transport import Buffer, Channel
 from sheepdog.daemon.requests.access import Gate
-from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.requests.client import LATE_S, Client
 from sheepdog.daemon.requests.client_access import Inodes
 from sheepdog.daemon.requests.failures import FailureLog
 from sheepdog.daemon.runtime.batcher import Batcher
@@ -71,6 +74,10 @@ class Handling(Protocol):
     @property
     def failures(self) -> FailureLog: ...
 
+    @property
+    def now(self) -> Callable[[], float]:
+        """The monotonic clock."""
+
     def handle(self, connection: ClientConnection, request: Request) -> None:
         """Answers the request, now or later. Never raises."""
 
@@ -109,6 +116,7 @@ class ClientConnection(Client):
         "_batcher",
         "_dispatch",
         "_first",
+        "_full_since_s",
         "_inflight",
         "_inflight_bytes",
         "_limited",
@@ -151,6 +159,7 @@ class ClientConnection(Client):
         self._inflight = 0
         self._inflight_bytes = 0
         self._paused = False
+        self._full_since_s: float | None = None  # since when it is at its limits, without a reply
 
     def buffer_updated(self, count: int) -> None:
         if not self.open:
@@ -234,7 +243,12 @@ class ClientConnection(Client):
             self._throttle()
 
     def is_there(self) -> bool:
-        return self.channel.is_there()
+        if self._full_since_s is None or self._server.dispatcher.now() - self._full_since_s <= LATE_S:
+            return self.channel.is_there()
+        if self.open:
+            logger.warning("closing connection of %s: too many of its requests wait", self.channel.remote)
+            self.end()
+        return False
 
     def serve_sheep(self) -> None:
         """Treats the peer as a sheep, which gets a large receive buffer and no limit on requests in flight."""
@@ -304,9 +318,9 @@ class ClientConnection(Client):
                 self._throttle()
 
     def _throttle(self) -> None:
-        crowded = self.channel.congested or (
-            self._limited and (self._inflight > INFLIGHT_MAX or self._inflight_bytes > INFLIGHT_BYTES_MAX)
-        )
+        is_full = self._limited and (self._inflight > INFLIGHT_MAX or self._inflight_bytes > INFLIGHT_BYTES_MAX)
+        self._full_since_s = self._server.dispatcher.now() if is_full else None
+        crowded = is_full or self.channel.congested
         if crowded != self._paused and self.open:
             self._paused = crowded
             if crowded:

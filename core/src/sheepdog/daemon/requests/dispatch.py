@@ -65,6 +65,7 @@ class Dispatcher:
         :param spawn: ``spawn(async_function, *args)`` starts a task in a group that outlives the connections.
         :param now: the monotonic clock.
         """
+        self.now = now
         self.failures = FailureLog(now)
         self.state = state
         self._batcher = batcher

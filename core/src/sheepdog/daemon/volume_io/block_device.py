@@ -7,6 +7,7 @@ All opens of one volume in one sheep share a ``BlockDevice``. Its parts keep the
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from sheepdog.contracts.services import Buffer, Done
 from sheepdog.daemon.catalog.interface import VdiControl
@@ -159,8 +160,11 @@ class BlockDevice(Device):
             done(None, None)
         else:
 
-            def flushed(result: int, has_given_up: object) -> None:
-                done(error_of(Result.NETWORK_ERROR if has_given_up else result), None)
+            def flushed(result: int, detail: Any) -> None:  # Any: see ``submit_flush``
+                if detail is True:
+                    done(error_of(Result.NETWORK_ERROR), None)
+                else:
+                    done(error_of(result, *detail or ()), None)
 
             self.io.submit_flush(self.vid, flushed, client)
 

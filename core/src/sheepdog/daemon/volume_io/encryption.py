@@ -288,9 +288,9 @@ class DecryptedVolume:
         if not self._inside(offset, length, done):
             return
         begin = offset & ~EDGE
-        end = (offset + length + EDGE) & ~EDGE
+        end, arrived_s = (offset + length + EDGE) & ~EDGE, self._volume.now()
         if end - begin == length or not length:
-            self._block_locks.change(begin, end, done, lambda ended: self._write_blocks(begin, data, ended))
+            self._block_locks.change(begin, end, done, partial(self._write_blocks, arrived_s, begin, data))
             return
 
         def merge(ended: Done, error: Exception | None, old: Any) -> None:  # Any: the bytes on success
@@ -299,7 +299,7 @@ class DecryptedVolume:
                 return
             blocks = bytearray(old)
             blocks[offset - begin : offset - begin + length] = data
-            self._write_blocks(begin, blocks, ended)
+            self._write_blocks(arrived_s, begin, blocks, ended)
 
         self._block_locks.change(
             begin, end, done, lambda ended: self._read_blocks(begin, end - begin, partial(merge, ended)), exclusive=True
@@ -370,12 +370,15 @@ class DecryptedVolume:
 
         self._volume.read(self._base + offset, length, stored)
 
-    def _write_blocks(self, offset: int, data: Buffer, done: Done) -> None:
+    def _write_blocks(self, arrived_s: float, offset: int, data: Buffer, done: Done) -> None:
+        """:param arrived_s: of the request, which may have waited for a lock or a read since."""
+
         def encrypted(error: Exception | None, stored: Any) -> None:  # Any: the bytes on success
             if error is not None:
                 done(error, None)
             else:
-                self._volume.write(self._base + offset, stored, done)
+                write = partial(self._volume.write, self._base + offset, stored, done)
+                self._volume.continue_change(arrived_s, write, done)
 
         self._compute(len(data), partial(self._cipher.encrypt, offset, data), encrypted)
 
@@ -392,10 +395,13 @@ class DecryptedVolume:
         _start_all(starts, done)
 
     def _zero_blocks(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
-        self._block_locks.change(begin, end, done, lambda ended: zero(self._base + begin, end - begin, ended))
+        self._block_locks.change(begin, end, done, partial(self._zero_stored, self._volume.now(), begin, end, zero))
+
+    def _zero_stored(self, arrived_s: float, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
+        self._volume.continue_change(arrived_s, partial(zero, self._base + begin, end - begin, done), done)
 
     def _zero_edge(self, begin: int, end: int, zero: ZeroIt, done: Done) -> None:
-        block = begin & ~EDGE
+        block, arrived_s = begin & ~EDGE, self._volume.now()
 
         def merge(ended: Done, error: Exception | None, old: Any) -> None:  # Any: the bytes on success
             if error is not None:
@@ -404,9 +410,9 @@ class DecryptedVolume:
             left = bytearray(old)
             left[begin - block : end - block] = bytes(end - begin)
             if any(left):
-                self._write_blocks(block, left, ended)
+                self._write_blocks(arrived_s, block, left, ended)
             else:
-                zero(self._base + block, BLOCK_BYTES, ended)
+                self._zero_stored(arrived_s, block, block + BLOCK_BYTES, zero, ended)
 
         self._block_locks.change(
             block, block + BLOCK_BYTES, done,

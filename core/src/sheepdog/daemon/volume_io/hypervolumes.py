@@ -9,16 +9,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from sheepdog.contracts.hypervolumes import BLOCKS_MAX
 from sheepdog.contracts.services import Buffer, Done, completed
+from sheepdog.daemon.interfaces import Absences
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
 from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes, OpenVolume, VolumeClient
-from sheepdog.errors import ClusterUnavailable, InvalidParameters, SheepdogError, StoreError
+from sheepdog.errors import ClusterUnavailable, InvalidParameters, ObjectNotFound, SheepdogError, StoreError
 from sheepdog.model.names import is_object_store
 from sheepdog.toolkit.volume_info import encode_name
 from sheepdog.wire.results import Result
@@ -26,7 +28,6 @@ from sheepdog.wire.results import Result
 REMOVALS_MAX = 64  # at once
 
 T = TypeVar("T")
-Explain: TypeAlias = Callable[[SheepdogError], Awaitable[None]]  # as ``Absentees.explain``
 
 
 class VolumeMaker(Protocol):
@@ -45,13 +46,20 @@ class VolumeMaker(Protocol):
 class _Waits:
     """The calls that wait for the cluster. Front ends shield some of them, so cancellation alone does not end them."""
 
-    def __init__(self, explain: Explain | None) -> None:
-        self._explain = explain
+    def __init__(self, absences: Absences) -> None:
+        self._absences = absences
         self._waiting: dict[object, Done] = {}
         self._stopped = False
 
     async def completed(self, start: Callable[[Done], None]) -> Any:  # Any: whatever the operation hands to done
         """As ``contracts.services.completed``, until ``stop``."""
+        return await self.explained(self._completed(start))
+
+    async def read(self, oid: int, start: Callable[[Done], None]) -> Any:  # Any: the bytes
+        """As ``completed``, but raises ``ObjectNotFound`` for an object that certainly does not exist."""
+        return await self._absences.certain(oid, partial(self._completed, start))
+
+    async def _completed(self, start: Callable[[Done], None]) -> Any:  # Any: as above
         call = object()
 
         def begin(done: Done) -> None:
@@ -59,7 +67,7 @@ class _Waits:
             (_refuse if self._stopped else start)(done)
 
         try:
-            return await self.explained(completed(begin))
+            return await completed(begin)
         finally:
             del self._waiting[call]
 
@@ -68,9 +76,9 @@ class _Waits:
         try:
             return await call
         except StoreError as error:
-            if self._explain is not None and not self._stopped:
-                await self._explain(error)
-            raise
+            if self._stopped:
+                raise
+            raise await self._absences.explained(error) from error.__cause__
 
     def stop(self) -> None:
         self._stopped = True
@@ -86,12 +94,12 @@ class GatewayHypervolumes:
     """The hypervolumes, through the gateway of this sheep."""
 
     def __init__(
-        self, volumes: GatewayVolumes, io: ObjectIO, maker: VolumeMaker, explain: Explain | None = None
+        self, volumes: GatewayVolumes, io: ObjectIO, maker: VolumeMaker, absences: Absences | None = None
     ) -> None:
         self._volumes = volumes
         self._io = io
         self._maker = maker
-        self._waits = _Waits(explain)
+        self._waits = _Waits(absences or Absences())
 
     def stop(self) -> None:
         """The sheep has left the cluster for good. Calls that wait for the cluster fail, and so do later ones."""
@@ -135,17 +143,14 @@ class OpenHypervolume:
     async def read(self, block: int, offset: int, length: int, *, still: bool = False) -> Buffer | None:
         whole = bool(self._device.policy) and not still
         submit = self._io.submit_read_whole if whole else self._io.submit_read
-        outcome: list[int] = []
+        oid = self._oid(block)
 
         def start(done: Done) -> None:
-            def told(result: int, data: Any) -> None:  # Any: the bytes on success
-                outcome.append(result)
-                done(None if result == Result.NO_OBJ else error_of(result), data)
+            submit(oid, offset, length, lambda result, data: done(error_of(result, oid), data))
 
-            submit(self._oid(block), offset, length, told)
-
-        data: Buffer | None = await self._waits.completed(start)
-        if outcome[0] == Result.NO_OBJ:
+        try:
+            data: Buffer = await self._waits.read(oid, start)
+        except ObjectNotFound:
             self._check()  # deleting the volume removes its blocks one by one
             return None
         return data

@@ -98,6 +98,7 @@ class ObjectIO(Protocol):
         """Makes every acknowledged write to the volume durable on all replica nodes.
 
         ``done(EIO, None)`` reports lost writes, and ``done(EIO, True)`` that a node has not answered for a long time.
+        ``done(HALT, oids)`` names objects whose cached writes only absent nodes can confirm.
         """
 
     async def await_changes(self, vid: int) -> None:

@@ -378,10 +378,18 @@ class Write(Part):
     def _alone(self, change: Callable[..., None], *arguments: object) -> None:
         """Makes the index busy, and calls ``change`` when no write to its overlay is in flight."""
         device, generation = self.device, self.device.generation
+
+        def drained() -> None:
+            if generation != device.generation:
+                self.ended(Result.READONLY)
+            elif self.in_time():
+                change(*arguments)
+            else:
+                device.writes.release(self.index)
+                self.resume()
+
         device.busy[self.index] = []
-        device.writes.overlays.drain(
-            self.index, lambda: change(*arguments) if generation == device.generation else self.ended(Result.READONLY)
-        )
+        device.writes.overlays.drain(self.index, drained)
 
     def _submit_create(self, made: int, begin: int, data: Buffer, source: int) -> None:
         device, index, self.made = self.device, self.index, made

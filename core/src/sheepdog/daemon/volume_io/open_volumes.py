@@ -424,6 +424,7 @@ class OpenVolume:
         self._large = shared.large_writes
         self._closed = False
         self._client = VolumeClient(shared.device)
+        self.now = shared.device.now
 
     def opened(self) -> None:
         """Sets ``info`` after the device has loaded its header."""
@@ -450,6 +451,12 @@ class OpenVolume:
     def write_zeroes(self, offset: int, length: int, may_free: bool, done: Done) -> None:
         done = self._timed(loads.DISCARD if may_free else loads.WRITE, length, done)
         self._admit(offset, 0, done, partial(self._device.write_zeroes, offset, length, may_free, done, self._client))
+
+    def continue_change(self, arrived_s: float, start: Callable[[], None], done: Done) -> None:
+        """Calls ``start`` for a change that has waited above this layer since that time of ``now``, or fails it."""
+        delayed = Delayed(self._device, start, done, self._client)
+        delayed.arrived = arrived_s
+        delayed.resume()
 
     def flush(self, done: Done) -> None:
         if self._closed:

@@ -4,7 +4,7 @@ from typer import Typer
 
 from sheepdog_backup.commands import check, forget, listing, passphrase, restore, run
 
-SHEEPDOG_API = (1, 3)
+SHEEPDOG_API = (1, 6)
 
 app = Typer(name="backup")
 for module in (run, listing, restore, check, forget, passphrase):

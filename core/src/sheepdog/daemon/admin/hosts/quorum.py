@@ -6,7 +6,8 @@ do             more fields  the answer
 quorum         present      ``voters`` and ``answers_at`` as ``ClusterDriver.servers`` says, ``admitted``,
                             ``serving``, the node's last ``epoch`` and its ``members``, and the ``gap``: which
                             data may be missing if only the ``present`` nodes are left; ``doubtful``: its
-                            lease has expired, but its session has not ended yet
+                            lease has expired, but its session has not ended yet; ``abstains``: its server has lost
+                            its log
 restore-quorum server       nothing; the node calls ``ClusterDriver.restore_quorum``
 ============== ============ =================================================================================
 """
@@ -52,7 +53,7 @@ class Quorum:
             "voters": list(voters), "answers_at": own, "admitted": self._membership.admitted, "serving": state.serving,
             "epoch": state.epoch, "members": [node.id.text for node in self._membership.epoch_nodes], "gap": gap,
             "node": state.me.id.text, "exchanging": self._membership.metadata.is_awaited(),
-            "doubtful": not state.alive(),
+            "doubtful": not state.alive(), "abstains": await self._membership.abstains(),
         }  # fmt: skip
 
     async def restore(self, command: commands.RestoreQuorum) -> Fields:
