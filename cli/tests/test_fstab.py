@@ -55,3 +55,15 @@ def test_mounts_of_the_operator_are_not_ours(table):
     table.write_text(f"UUID={UUID} /disk1 ext4 defaults\n")
 
     assert not devices.is_set_up("/disk1") and not devices.is_set_up(PLACE)
+
+
+@pytest.mark.parametrize("source", [f'UUID="{UUID}"', f"/dev/disk/by-uuid/{UUID}"])
+@pytest.mark.parametrize("end", ["", "/", "//."])
+def test_an_edited_line_is_still_ours(table, source, end):
+    """Each spelling that means the same to mount is found, and removed."""
+    table.write_text(f"{source}\t{PLACE.replace(' ', r'\040')}{end} ext4 defaults\n")
+    assert fstab.mount_point_of(UUID) == PLACE
+
+    devices.release(PLACE)
+
+    assert not table.read_text()

@@ -70,7 +70,8 @@ def examine(path: str, base: str) -> Device:
     """Inspects the device without changing it.
 
     :param base: the node's base directory, beside which the device is mounted.
-    :raises ConfigError: the device is in use, cannot be read, or has a signature that is not ours.
+    :raises ConfigError: the device is in use, cannot be read, has a signature that is not ours, or is a copy of a
+        mounted one.
     """
     if os.geteuid() != 0:
         raise ConfigError(f"only root can set up the device {path}; or mount it yourself, and name the directory")
@@ -83,6 +84,8 @@ def examine(path: str, base: str) -> Device:
         )
     identity = tags["UUID"] if ours else str(uuid.uuid4())
     mount_point = fstab.mount_point_of(identity) or f"{base.rstrip('/')}-disks/{identity}"
+    if original := _other_device(path, mount_point):
+        raise ConfigError(copy_text(path, original))
     mounted = _is_mounted(path, mount_point)
     size_bytes, zeroed = _read_ends(path, exclusive=not mounted)
     if not mounted:
@@ -95,11 +98,39 @@ def examine(path: str, base: str) -> Device:
 
 
 def directory_of(path: str, base: str) -> str | None:
-    """Where a device that Sheepdog has formatted is mounted, now or at boot; ``None`` for anything else."""
+    """Where a device that Sheepdog has formatted is mounted, now or at boot; ``None`` for all else, also a copy."""
     with suppress(ConfigError):
         if is_device(path) and _is_ours(tags := _signature(path)):
-            return fstab.mount_point_of(tags["UUID"]) or f"{base.rstrip('/')}-disks/{tags['UUID']}"
+            directory = fstab.mount_point_of(tags["UUID"]) or f"{base.rstrip('/')}-disks/{tags['UUID']}"
+            return None if _other_device(path, directory) else directory
     return None
+
+
+def are_twins(one: str, other: str) -> bool:
+    """Whether they are two devices with the same file system UUID, as after ``dd``."""
+    if not (is_device(one) and is_device(other)) or _number(one) == _number(other):
+        return False
+    with suppress(ConfigError):
+        return (identity := _signature(other).get("UUID")) is not None and identity == _signature(one).get("UUID")
+    return False
+
+
+def copy_text(path: str, original: str) -> str:
+    """Why a device with the UUID of another one cannot be a further disk, and what to do."""
+    return (
+        f"{path} has the same file system UUID as {original}, so one is a copy of the other. Nothing was changed. To "
+        f"use {path} as a new disk, first run: wipefs --all {path}. To use the data on it, stop the node, take "
+        f"{original} out of the host, and start the node"
+    )
+
+
+def _other_device(path: str, mount_point: str) -> str:
+    """The name of the device that is mounted there, if that is not ``path`` and has not been pulled."""
+    with suppress(OSError):
+        if _is_mount_point(mount_point) and (number := os.stat(mount_point).st_dev) != _number(path):
+            name = os.readlink(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
+            return f"/dev/{os.path.basename(name)}"
+    return ""
 
 
 def mount(device: Device) -> bool:

@@ -4,11 +4,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 
 from sheepdog.daemon.storage.disk_users import obstacle
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli import devices
 from sheepdog_cli.devices import Device
 
@@ -32,6 +32,6 @@ def check_disks(paths: Sequence[str], base: str, node: str = "") -> dict[str, De
         elif is_in_dev(path):
             raise ConfigError(f"there is no block device {path}; 'lsblk' lists those of this host")
         directory = found[path].mount_point if path in found else path
-        if os.path.isdir(directory) and (reason := obstacle(directory, node)):
+        if may_exist(directory) and (reason := obstacle(directory, node)):
             raise ConfigError(f"{path} was not erased, because {reason}")
     return found

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,8 @@ from sheepdog.toolkit.directories import sync_directory
 
 VARIABLE = "LIBMOUNT_FSTAB"
 _ESCAPED = str.maketrans({" ": "\\040", "\\": "\\134"})
+_OCTAL = re.compile(r"\\([0-7]{3})")
+_BY_UUID = re.compile(r"""(UUID=|/dev/disk/by-uuid/)["']?(?P<uuid>[^"']+)["']?""")
 
 
 def path() -> str:
@@ -101,7 +104,7 @@ def _locked() -> Iterator[None]:
 
 def _entry(line: bytes) -> tuple[str, str]:
     """The UUID and the mount point; both empty for any other kind of line."""
-    source, point, *_ = (*os.fsdecode(line).replace('"', "").split(), "", "")
-    if not source.startswith("UUID="):
+    source, point, *_ = (*os.fsdecode(line).split(), "", "")
+    if not point or not (found := _BY_UUID.fullmatch(source)):
         return "", ""
-    return source.removeprefix("UUID="), point.replace("\\040", " ").replace("\\134", "\\")
+    return found["uuid"], os.path.normpath(_OCTAL.sub(lambda code: chr(int(code[1], 8)), point))

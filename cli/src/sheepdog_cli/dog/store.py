@@ -13,6 +13,7 @@ from sheepdog.model.inert import inert
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import redundancy_text
 from sheepdog.model.sizes import format_size
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.output import Progress
 from sheepdog_cli.dog.session import (
@@ -153,7 +154,7 @@ def export_store(
     """
     offline = _gather(paths)
     volume = _find(offline, name, snapshot)
-    if os.path.lexists(target) and not (force and os.path.isfile(target)):
+    if may_exist(target) and not (force and os.path.isfile(target)):
         fail(f"{target} exists; {'it must be a regular file' if force else '-f overwrites it'}", EXIT_EXISTS)
     try:
         block_map, size = offline.block_map(volume), volume.header.vdi_size

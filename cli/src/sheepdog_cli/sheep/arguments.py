@@ -422,7 +422,9 @@ def plugin_spec(kind: str, text: str) -> str:
 
 def holds_store(directory: str) -> bool:
     """Whether a sheep has kept its data in this directory."""
-    return os.path.isfile(f"{directory}/config") and os.path.isdir(f"{directory}/epoch")
+    from sheepdog.toolkit.state_files import is_base  # late, because it loads slowly
+
+    return is_base(directory)
 
 
 def _words(text: str, option: str) -> Iterator[tuple[str, str]]:

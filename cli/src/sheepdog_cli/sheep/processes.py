@@ -27,6 +27,7 @@ from sheepdog_cli.sheep.start import (
     PidFile,
     Starter,
     StartError,
+    check_mounts,
     daemonise,
     detach,
     end_with,
@@ -78,6 +79,7 @@ def _prepared(config: SheepConfig) -> SheepConfig | None:
     from sheepdog.daemon.storage.storedir import create_directory
 
     try:
+        check_mounts(config)
         if config.journal is not None and config.journal.directory is not None:
             create_directory(config.journal.directory)
         return prepare_paths(config)

@@ -46,12 +46,31 @@ def start(config: SheepConfig, *, foreground: bool) -> int:
     """
     early = sheep_log.start_early(config.log, config.port)
     try:
+        check_mounts(config)
         config = prepare_paths(config)
     except StartError:
         return 1
     if foreground:
         return run(config, early, None, terminal=True)
     return daemonise(config, lambda writer: run(config, early, writer, terminal=False))
+
+
+def check_mounts(config: SheepConfig) -> None:
+    """Checks the disks of a configuration file at the first start. Later the node itself knows their mounts.
+
+    :raises StartError: one is not mounted.
+    """
+    from sheepdog.daemon.storage.identity_files import read_identity
+    from sheepdog_cli.late_disks import refuse_unmounted
+
+    with suppress(ConfigError):  # ``prepare_paths`` reports it
+        if config.file is None or config.gateway or read_identity(config.base) is not None:
+            return
+    try:
+        refuse_unmounted([disk for disk in config.disks if not disk.startswith(f"{config.base}/")])
+    except ConfigError as error:
+        _log_lines(error)
+        raise StartError from None
 
 
 def prepare_paths(config: SheepConfig) -> SheepConfig:

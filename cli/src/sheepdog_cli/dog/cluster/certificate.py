@@ -18,6 +18,7 @@ from typer import Argument, Option, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.cluster.options import AuthorityFile
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.options import Json
@@ -209,7 +210,7 @@ def _stem(path: str) -> str:
 
 
 def _check_new(path: str) -> None:
-    if os.path.exists(path):
+    if may_exist(path):
         fail(f"{path} exists already and was not overwritten", EXIT_EXISTS)
 
 
@@ -217,7 +218,7 @@ def _authority(given: str | None) -> Authority:
     from sheepdog.toolkit.pki.authority import Authority
 
     path = given or beside_config(AUTHORITY_NAME)
-    if not os.path.exists(path):
+    if not may_exist(path):
         raise ConfigError(
             f"The certificate authority {path} does not exist. 'sheep init' and 'sheep join' install it. Use "
             "--authority FILE for another path, or 'dog cluster certificate authority' to create a new one"

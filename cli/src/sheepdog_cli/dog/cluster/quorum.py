@@ -1,4 +1,4 @@
-"""``dog cluster restore-quorum``: the surviving hosts continue after most Raft voters are permanently lost.
+"""``dog cluster restore-quorum``: the surviving hosts continue after most Raft voters, or their logs, are lost.
 
 One survivor becomes the only voter, the others follow it, the cluster starts without the lost hosts, and voters are
 added again. Each step checks the current state, so the same command continues after an interruption.
@@ -57,12 +57,13 @@ def restore_quorum(
         for node in sorted(survivors, key=lambda node: survivors[node]["answers_at"] != server):
             if not _is_member(session, node):
                 _ask(session, node, commands.RestoreQuorum(server=server))
-        if not all(answer["serving"] for answer in _await_members(session, survivors)):
+        if not all(answer["serving"] for answer in _await_members(session, survivors)) and lost:
             force_start(session, force=True)
         voters = balance(session).voters
-    sys.stdout.write(f"\nThe cluster is running. The voters are {', '.join(voters)}.\nRemove the lost hosts:\n")
-    sys.stdout.write("".join(f"  dog node remove --lost {node}\n" for node in lost))
-    sys.stdout.write("'dog cluster census' lists the volumes that lack data.\n")
+    sys.stdout.write(f"\nThe cluster is running. The voters are {', '.join(voters)}.\n")
+    if lost:
+        sys.stdout.writelines(["Remove the lost hosts:\n", *(f"  dog node remove --lost {node}\n" for node in lost)])
+        sys.stdout.write("'dog cluster census' lists the volumes that lack data.\n")
 
 
 def _ask(session: Session, node: str, command: commands.Quorum | commands.RestoreQuorum) -> Answer | None:
@@ -119,7 +120,8 @@ def _choose_server(survivors: Sequence[Answer], voters: Sequence[str]) -> str:
     if member := next((answer for answer in survivors if answer["admitted"]), None):
         return str(member["voters"][0])
     addresses: list[str] = [answer["answers_at"] for answer in survivors if answer["answers_at"]]
-    living = [address for address in addresses if address in voters]
+    abstaining = [answer["answers_at"] for answer in survivors if answer.get("abstains")]
+    living = [address for address in addresses if address in voters and address not in abstaining]
     if 2 * len(living) > len(voters):
         raise ConfigError(
             f"{len(living)} of {plural(len(voters), 'voter')} answer, which is a quorum. If the sheep do not join "
@@ -127,7 +129,7 @@ def _choose_server(survivors: Sequence[Answer], voters: Sequence[str]) -> str:
         )
     if not addresses:
         raise ConfigError("only gateways that cannot vote have survived; start a storage host")
-    return (living or addresses)[0]
+    return (living or abstaining or addresses)[0]
 
 
 def _warn(facts: Answer, survivors: Sequence[str], lost: Sequence[str]) -> None:
@@ -137,10 +139,13 @@ def _warn(facts: Answer, survivors: Sequence[str], lost: Sequence[str]) -> None:
         f"Lost:       {', '.join(lost) or 'none'}",
         f"Voters:     {', '.join(facts['voters'])}",
         "",
+    ]
+    warnings = [
         f"The last epoch that the survivors know is {facts['epoch']}. Whatever the lost hosts did later is lost.",
         data,
         "Make sure that the lost hosts are off. If they still run, there will be two clusters with the same volumes.",
     ]
+    lines += warnings if lost or facts["gap"] else ["All hosts are there. They begin a new Raft log, and lose no data."]
     sys.stdout.write("".join(f"{as_text(line)}\n" for line in lines))
 
 

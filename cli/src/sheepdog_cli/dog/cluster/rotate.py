@@ -19,6 +19,7 @@ from typer import Option, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import authority_key
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.cluster.access_orders import NotDone, ask, statuses
 from sheepdog_cli.dog.cluster.options import AuthorityFile
 from sheepdog_cli.dog.declarations import classic
@@ -136,7 +137,7 @@ def _pending(path: str, issuers: set[str]) -> tuple[Authority, list[str]]:
     from sheepdog.toolkit.textfiles import read_text, write_text
 
     names = path + ".old"
-    if os.path.exists(path) and os.path.exists(names):
+    if may_exist(path) and may_exist(names):
         new = Authority.read(path)
         issuers = issuers | set(read_text(names).splitlines())
     else:

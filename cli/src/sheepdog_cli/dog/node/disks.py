@@ -38,6 +38,7 @@ Disks = Annotated[str, Argument(metavar="<disks>")]
 Class = Annotated[
     str | None, Option("--class", metavar="class", parser=parse_class, help="class of the disks (default: detected)")
 ]
+GiveUp = Annotated[bool, Option("--lose-data", help="give up a disk that may have the only copy of data")]
 Erase = Annotated[bool, Option("--erase", help="format blank devices and purge directories without asking")]
 
 
@@ -112,14 +113,21 @@ def _disks(session: Session, node: Node | None) -> list[admin.Disk]:
 
 
 @app.command("plug")
-def plug(session: Session, disks: Disks, force: Force = False, disk_class: Class = None, erase: Erase = False) -> None:
+def plug(
+    session: Session,
+    disks: Disks,
+    force: Force = False,
+    give_up: GiveUp = False,
+    disk_class: Class = None,
+    erase: Erase = False,
+) -> None:
     """Add disks: directories, or blank devices of this host."""
     variant = _class_variant(session, disk_class)
     paths = [disk_path(session.host, one) for one in disks.split(",")]
     paths = list(dict.fromkeys(os.path.realpath(one) if devices.is_device(one) else one for one in paths))
     found = plugging.check(session, paths)
     plugging.confirm(list(found.values()), force, erase)
-    plugging.plug(session, paths, found, variant)
+    plugging.plug(session, paths, found, variant, give_up)
 
 
 def _class_variant(session: Session, disk_class: str | None) -> bytes:
@@ -129,14 +137,14 @@ def _class_variant(session: Session, disk_class: str | None) -> bytes:
 
 
 @app.command("unplug")
-def unplug(session: Session, disks: Disks, force: Force = False) -> None:
+def unplug(session: Session, disks: Disks, force: Force = False, give_up: GiveUp = False) -> None:
     """Remove disks, and unmount those that Sheepdog has mounted."""
     paths = [plugging.named_disk(session, one) for one in disks.split(",")]
     if not force:
         confirm_banner("Caution! Recovery will be triggered after unplugging.")
     left_over = plugging.release(session, paths)  # from a drain that another host has started, for example
     if rest := [path for path in paths if path not in left_over]:
-        plugging.change(session, Op.MD_UNPLUG, ",".join(rest))
+        plugging.change(session, Op.MD_UNPLUG, rest, give_up=give_up)
         if not plugging.release(session, rest) and not is_own(session.host):
             plugging.advise_release(session.host, rest)
 
@@ -147,13 +155,14 @@ def replace(
     old: Annotated[str, Argument(metavar="<old>")],
     new: Annotated[str, Argument(metavar="<new>")],
     force: Force = False,
+    give_up: GiveUp = False,
     disk_class: Class = None,
     erase: Erase = False,
 ) -> None:
     """Replace a dead or working disk, named by path, device or serial number."""
     from sheepdog_cli.dog.node import replacing
 
-    replacing.replace(session, old, new, _class_variant(session, disk_class), force, erase)
+    replacing.replace(session, old, new, _class_variant(session, disk_class), force, erase, give_up)
 
 
 @app.command("grow")

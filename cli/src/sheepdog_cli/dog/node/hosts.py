@@ -196,6 +196,8 @@ def remove(
                 raise
             complain(f"Warning: {error}")
             nodes = cluster.remove_host(address, lost=True, force=True)
+    if not lost and nodes and nodes[0].given_up:
+        complain(f"Warning: {nodes[0].given_up}")
     _print(
         session, nodes, lambda node: f"was removed{', and its certificate is revoked' * node.revoked}.", as_json=as_json
     )

@@ -6,11 +6,12 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from sheepdog.errors import ConfigError, TransportError
 from sheepdog.model.drives import hardware_of
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.payloads import GivingUp
 from sheepdog.wire.results import Result
 from sheepdog_cli import devices
 from sheepdog_cli.devices import Device
@@ -129,10 +130,29 @@ def confirm(found: Sequence[Device], force: bool, erase: bool, *more: str) -> No
         confirm_banner(*more, *([f"{blank} will be formatted."] if blank else []), PURGED)
 
 
-def plug(session: Session, paths: Sequence[str], found: dict[str, Device], variant: bytes) -> None:
+def check_loss(session: Session, opcode: int, paths: Sequence[str], *, give_up: bool = False) -> None:
+    """Asks the node what MD_PLUG or MD_UNPLUG would lose. Nothing is changed.
+
+    :param give_up: the operator has accepted a loss, and only gets a warning.
+    :raises Quit: data may be lost.
+    """
+    if report_of(session).get("counts_losses"):  # an earlier release would carry the request out
+        result, reasons = _send(session, opcode, ",".join(paths), GivingUp.ASK.after(b""))
+        if result == Result.HALT and give_up:
+            complain(f"Warning: {'; '.join(reasons).rpartition('. ')[0]}")
+        elif result == Result.HALT:
+            _refuse(reasons)
+
+
+def _refuse(reasons: Sequence[str]) -> NoReturn:
+    fail(f"No disk was given up: {'; '.join(reasons)}. If that is impossible, --lose-data gives the data up")
+
+
+def plug(session: Session, paths: Sequence[str], found: dict[str, Device], variant: bytes, give_up: bool) -> None:
     """Sets the devices up, and gives the node all disks. A device that it refuses does not stay mounted.
 
     :param variant: names the class.
+    :param give_up: see ``change``.
     :raises Quit: the node has taken none.
     """
     new = [device.mount_point for device in found.values() if not devices.is_set_up(device.mount_point)]
@@ -146,7 +166,7 @@ def plug(session: Session, paths: Sequence[str], found: dict[str, Device], varia
             with suppress(OSError):  # the node reports an unusable directory
                 if set(os.listdir(directory)) <= {"lost+found"}:
                     give_to_service(directory)
-        change(session, Op.MD_PLUG, ",".join(directories), variant)
+        change(session, Op.MD_PLUG, directories, variant, give_up=give_up)
     except ConfigError as error:
         fail(f"Failed to plug the disk: {error}")
     finally:
@@ -154,22 +174,31 @@ def plug(session: Session, paths: Sequence[str], found: dict[str, Device], varia
             release(session, new)
 
 
-def change(session: Session, opcode: int, disks: str, variant: bytes = b"") -> None:
-    """Sends MD_PLUG or MD_UNPLUG.
-
-    :raises Quit: the node has changed none of the disks.
-    """
+def _send(session: Session, opcode: int, disks: str, variant: bytes) -> tuple[int, list[str]]:
     try:
         room = REASONS_BYTES if session.knows_extensions() else 0
         response = session.call(opcode, body=os.fsencode(disks) + bytes(1 + room), variant=variant)
     except TransportError:
         fail("Failed to execute request")
-    reasons = [os.fsdecode(reason) for reason in bytes(response.body).split(b"\0") if reason]
-    if response.result == Result.SUCCESS:
+    return response.result, [os.fsdecode(reason) for reason in bytes(response.body).split(b"\0") if reason]
+
+
+def change(session: Session, opcode: int, paths: Sequence[str], variant: bytes = b"", *, give_up: bool) -> None:
+    """Sends MD_PLUG or MD_UNPLUG.
+
+    :param give_up: even if that loses data.
+    :raises Quit: the node has changed none of the disks.
+    """
+    if give_up:
+        check_loss(session, opcode, paths, give_up=True)
+    result, reasons = _send(session, opcode, ",".join(paths), GivingUp.FORCE.after(variant) if give_up else variant)
+    if result == Result.HALT and reasons:
+        _refuse(reasons)
+    if result == Result.SUCCESS:
         for reason in reasons:
             complain(f"Skipped: {reason}")
-    elif reasons or response.result != Result.UNKNOWN:
-        fail(f"Failed to execute request: {'; '.join(reasons) or describe(response.result)}")
+    elif reasons or result != Result.UNKNOWN:
+        fail(f"Failed to execute request: {'; '.join(reasons) or describe(result)}")
     else:  # only the log of an older sheep has the reason
         fail("Failed to execute request, look for sheep.log for more information")
 

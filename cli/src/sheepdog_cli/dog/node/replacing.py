@@ -35,9 +35,12 @@ SAME_SIZE = 0.01  # a disk that differs by less keeps the node's weight, which '
 QUIET_POLLS = 3  # a node begins its recovery shortly after the request that causes it
 
 
-def replace(session: Session, old_text: str, new_text: str, class_variant: bytes, force: bool, erase: bool) -> None:
+def replace(
+    session: Session, old_text: str, new_text: str, class_variant: bytes, force: bool, erase: bool, give_up: bool
+) -> None:
     """The node uses the new disk and has filled it. It has forgotten the old one, which is no longer mounted.
 
+    :param give_up: even if the old disk is dead or absent, and may have the only copy of data.
     :raises Quit: a step has failed.
     """
     report = report_of(session)
@@ -47,8 +50,12 @@ def replace(session: Session, old_text: str, new_text: str, class_variant: bytes
     if not given or "," in given:
         misuse(f"Please give one device or directory as the new disk, not '{new_text}'")
     new = mounted_at(given, session.host)
+    if is_own(session.host) and devices.are_twins(old_text, given):
+        fail(f"Failed to plug the disk: {devices.copy_text(given, old_text)}")
     is_plugged = new in report["disks"]
     old = _old_disk(session, old_text, report, new if is_plugged else None)
+    if old in report["failed"] and not give_up:
+        plugging.check_loss(session, Op.MD_UNPLUG, [old])
     if not is_plugged:
         found = plugging.check(session, [given])
         new = found[given].mount_point if found else new
@@ -56,12 +63,12 @@ def replace(session: Session, old_text: str, new_text: str, class_variant: bytes
             _check_drain(report, old, found.get(given))
         plugging.confirm(list(found.values()), force, erase, f"{given} replaces {describe_disk(old, report)}.")
         named = report.get("disk_classes", {}).get(old, "")
-        plugging.plug(session, [given], found, class_variant or ("" if named in KINDS else named).encode())
+        plugging.plug(session, [given], found, class_variant or ("" if named in KINDS else named).encode(), give_up)
     elif old != new and old in report["disks"] and not (force or erase):
         confirm_banner(f"{describe_disk(old, report)} will be emptied and unplugged.")
     if old != new:
         sizes = {path: its.size_bytes for path, its in (hardware_of(report) | hardware_of(report_of(session))).items()}
-        _take_out(session, old, report["node"])
+        _take_out(session, old, report["node"], give_up)
         if not sizes.get(old) or abs(sizes.get(new, 0) - sizes[old]) > SAME_SIZE * sizes[old]:
             _reweigh(session)
         _rename_in_configuration(session.host, old, new)
@@ -101,7 +108,7 @@ def _check_drain(report: Report, old: str, new: Device | None) -> None:
         )
 
 
-def _take_out(session: Session, old: str, node: str) -> None:
+def _take_out(session: Session, old: str, node: str, give_up: bool) -> None:
     """Empties a disk that works, so that every object keeps its redundancy. It may fail meanwhile."""
     if old in report_of(session)["disks"]:
         sys.stdout.write(f"Moving the objects off {old}. If you interrupt this command, repeat it later.\n")
@@ -113,7 +120,7 @@ def _take_out(session: Session, old: str, node: str) -> None:
     if old in report["disks"]:
         fail(f"{old} was not emptied, and is still in use; 'dog cluster jobs --all' says why")
     if old in report["failed"]:
-        plugging.change(session, Op.MD_UNPLUG, old)
+        plugging.change(session, Op.MD_UNPLUG, [old], give_up=give_up)
 
 
 def _reweigh(session: Session) -> None:

@@ -15,7 +15,11 @@ from typer import Argument, Typer
 
 from sheepdog.errors import ConfigError
 from sheepdog.model.plural import plural
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import (
+    is_directory,
+    is_file,
+    sync_directory,
+)
 from sheepdog_cli.dog.declarations import classic
 from sheepdog_cli.dog.session import EXIT_SYSTEM, EXIT_USAGE, complain, fail, reporting
 from sheepdog_cli.dog.suggestions import one_of
@@ -87,7 +91,7 @@ def _objects(disk: str) -> Iterator[tuple[str, str, int]]:
             continue
         for name in names:
             parsed = parse_file_name(name)
-            if parsed is not None and parsed[1] is None and os.path.isfile(os.path.join(directory, name)):
+            if parsed is not None and parsed[1] is None and is_file(os.path.join(directory, name)):
                 yield directory, name, parsed[0].oid
 
 
@@ -105,7 +109,7 @@ def convert_disk(disk: str, target: str) -> int:
             os.rename(os.path.join(directory, name), os.path.join(wanted, name))
             moved += 1
     for directory in (disk, *(os.path.join(disk, name) for name in places("tree"))):
-        if not os.path.isdir(directory):
+        if not is_directory(directory):
             continue
         if target == "plain" and directory != disk and not os.listdir(directory):
             os.rmdir(directory)

@@ -49,7 +49,11 @@ def _request(session: Session, shown: str, key: str, value: bytes, flags: int, f
             fail(f"Attribute '{key}' not found", EXIT_MISSING)
         if error.result == Result.NO_VDI:
             fail("VDI not found", EXIT_MISSING)
-        fail(f"{failure}: {classic_words(error)}", code)
+        if error.result in (Result.EIO, Result.VDI_READ):
+            from sheepdog.client.absence import explained  # it loads slowly
+
+            explained(session.call, error)
+        fail(f"{failure}: {classic_words(error)}", EXIT_SYSTEM if error.absent else code)
     found = volume.unpack_vdi_reply(response)
     return attribute_oid(found.vid, found.attr_id)
 

@@ -115,7 +115,7 @@ def list_volumes(
         else:
             show(_absent_row(vdi, raw))
             if vdi.away:
-                complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) is on nodes that are down: {', '.join(vdi.away)}")
+                complain(f"{name_text(vdi.name)} (vid={vdi.vid:x}) waits for {', '.join(vdi.away)}")
     if as_json:
         add_space(session, documents)
         add_classes(session, documents)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from sheepdog.errors import ConfigError
 from sheepdog.model.identity import Identity, Role
 from sheepdog.toolkit import linux
+from sheepdog.toolkit.directories import may_exist
 from sheepdog.toolkit.textfiles import write_text
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.reach import VARIABLE
@@ -50,7 +51,7 @@ def of_token(secret: bytes) -> Authority:
 def check(config: str, authority: Authority | None) -> None:
     """:raises ConfigError: another authority than this one is beside the configuration."""
     ours = os.path.join(os.path.dirname(config), AUTHORITY_NAME)
-    if os.path.exists(ours) and (authority is None or read(config).secret != authority.secret):
+    if may_exist(ours) and (authority is None or read(config).secret != authority.secret):
         raise ConfigError(
             f"{ours} is the certificate authority of another cluster; remove it if it is no longer needed"
         )
@@ -64,7 +65,7 @@ def store(config: str, authority: Authority, *, replace: bool = False) -> str:
     """
     directory = os.path.dirname(config)
     ours, certificate = os.path.join(directory, AUTHORITY_NAME), os.path.join(directory, NODE_NAME)
-    if replace or not os.path.exists(ours):
+    if replace or not may_exist(ours):
         authority.write(ours)
     else:
         check(config, authority)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 
 from sheepdog.errors import ConfigError, SheepdogError
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.session import EXIT_FAILURE, EXIT_SUCCESS, EXIT_USAGE, Quit
 from sheepdog_cli.getopt import POSITIONAL, GetoptError, Option, getopt
 from sheepdog_cli.places import config_path, store_path
@@ -99,7 +99,7 @@ def help_text(verb: str) -> str:
 
 def _check_meant(name: str) -> None:
     """:raises ConfigError: the word could as well name a store directory that is here."""
-    if os.path.isdir(f"{name}/obj") or os.path.exists(f"{name}/config"):
+    if may_exist(f"{name}/obj") or may_exist(f"{name}/config"):
         raise ConfigError(
             f"'{name}' is both a command and a sheep directory here: use ./{name} for the directory, or run the "
             "command from another directory"

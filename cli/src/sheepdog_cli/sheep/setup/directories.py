@@ -5,7 +5,6 @@ A node erases its disks when it joins, so a disk must be empty. Only ``--erase``
 
 from __future__ import annotations
 
-import glob
 import os
 import shutil
 import sys
@@ -17,7 +16,12 @@ from sheepdog.daemon.storage.disk_labels import some_files
 from sheepdog.daemon.storage.storedir import OWN_DIRECTORIES, contains
 from sheepdog.errors import ConfigError
 from sheepdog.model.inert import inert
-from sheepdog.toolkit.directories import remove_path
+from sheepdog.toolkit.directories import (
+    is_directory,
+    is_file,
+    names_in,
+    remove_path,
+)
 from sheepdog_cli import devices
 from sheepdog_cli.devices import Device
 from sheepdog_cli.disk_check import check_disks
@@ -45,7 +49,11 @@ def check_creatable(path: str) -> None:
 
 def check_no_member(base: str) -> None:
     """:raises ConfigError: a node of a cluster has used the directory."""
-    if glob.glob("epoch/*", root_dir=base):
+    try:
+        epochs = names_in(f"{base}/epoch")
+    except OSError as error:
+        raise ConfigError(f"cannot use {error.filename}: {error.strerror}") from None
+    if epochs:
         raise ConfigError(f"{base} contains the data of a former cluster member; choose another directory or remove it")
 
 
@@ -104,7 +112,7 @@ def _check_content(settings: Settings, erased: Sequence[str]) -> None:
     check_disks(erased, settings.directory)
     for base in (base for base in settings.bases if base not in erased):
         check_no_member(base)
-        taken = [name for pattern in (*OWN_FILES, *OWN_DIRECTORIES) for name in glob.glob(pattern, root_dir=base)]
+        taken = [name for pattern in (*OWN_FILES, *OWN_DIRECTORIES) for name in names_in(base, pattern)]
         if taken and not _is_abandoned(base):
             raise ConfigError(
                 f"{base} contains {inert(', '.join(taken[:3]))}, which a node would overwrite; choose a directory of "
@@ -121,7 +129,7 @@ def _check_content(settings: Settings, erased: Sequence[str]) -> None:
 
 def _is_abandoned(base: str) -> bool:
     """Whether a node has started in the directory, and has never been part of a cluster."""
-    return os.path.isfile(f"{base}/lock") and os.path.isdir(f"{base}/obj") and not glob.glob("epoch/*", root_dir=base)
+    return is_file(f"{base}/lock") and is_directory(f"{base}/obj") and not names_in(f"{base}/epoch")
 
 
 def _confirm(blank: Sequence[Device], questions: Questions) -> None:
@@ -135,7 +143,7 @@ def _confirm(blank: Sequence[Device], questions: Questions) -> None:
 
 
 def _erase(path: str) -> None:
-    names = [name for name in (os.listdir(path) if os.path.isdir(path) else ()) if name != "lost+found"]
+    names = [name for name in names_in(path) if name != "lost+found"]
     if names:
         sys.stdout.write(f"Erasing {path}.\n")
         sys.stdout.flush()

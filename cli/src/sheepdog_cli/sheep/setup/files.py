@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import dataclass
 
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import SOCKET
+from sheepdog.toolkit.directories import may_exist
 from sheepdog.toolkit.options import names_socket, split_options
 from sheepdog_cli.configuration import Unreadable, read_configuration
 
@@ -114,7 +114,7 @@ def read(path: str) -> tuple[Settings, str] | None:
 
     :raises ConfigError: it cannot be read, is invalid, or lacks a setting that 'sheep init' and 'sheep join' write.
     """
-    if not os.path.exists(path):
+    if not may_exist(path):
         return None
     try:
         text, _, found = file = read_configuration(path)

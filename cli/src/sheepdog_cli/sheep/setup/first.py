@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import os
 import secrets
 import sys
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ from sheepdog.model.trash import parse_retention
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
 from sheepdog.toolkit.access_file import LOOPBACK, SOCKET
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.cluster.formatting import make
 from sheepdog_cli.dog.management import change_settings, cluster
 from sheepdog_cli.sheep.arguments import plugin_spec
@@ -61,7 +61,7 @@ def init(given: Given, rest: Sequence[str]) -> None:
         if encrypts := _encrypts(given):
             certificates.check(host.config, None)
         settings = host.claim(settings, given)
-        if driver.uses_raft(settings.cluster) and not os.path.exists(host.secret):
+        if driver.uses_raft(settings.cluster) and not may_exist(host.secret):
             textfiles.write_text(
                 host.secret, base64.b64encode(secrets.token_bytes(SECRET_BYTES)).decode() + "\n", mode=0o600
             )

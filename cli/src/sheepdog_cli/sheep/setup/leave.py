@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import sys
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from sheepdog.daemon.storage.disk_users import node_using
 from sheepdog.daemon.storage.identity_files import DiskRecord, forget_host_files, read_identity
 from sheepdog.daemon.storage.storedir import contains
 from sheepdog.errors import ConfigError
+from sheepdog.toolkit.directories import may_exist, names_in
 from sheepdog_cli import devices
 from sheepdog_cli.places import AUTHORITY_NAME, NODE_NAME
 from sheepdog_cli.sheep.setup import files, running, sheep
@@ -60,7 +60,7 @@ def _directories(settings: Settings) -> list[str]:
         with suppress(ConfigError):  # the configuration still names the first disks
             known |= (read_identity(base) or (None, {}))[1]
     disks = [path for path in (*settings.disks, *known) if not contains(settings.directory, path)]
-    gone = [path for path, disk in known.items() if disk.out and not (devices.is_set_up(path) or os.path.lexists(path))]
+    gone = [path for path, disk in known.items() if disk.out and not (devices.is_set_up(path) or may_exist(path))]
     return list(dict.fromkeys([settings.directory, *(path for path in disks if path not in gone)]))
 
 
@@ -93,7 +93,10 @@ def _refuse_members(settings: Settings) -> None:
 def _remove_files(config: str) -> None:
     """The secrets stay if another configuration in the directory may need them."""
     directory = os.path.dirname(config)
-    others = [path for path in glob.glob(f"{glob.escape(directory)}/*.toml") if path != config]
+    try:
+        others = [path for name in names_in(directory, "*.toml") if (path := f"{directory}/{name}") != config]
+    except OSError as error:
+        raise ConfigError(f"cannot list {directory}: {error.strerror}") from None
     secrets = (SECRET_NAME, f"{SECRET_NAME}.other", AUTHORITY_NAME, NODE_NAME)
     if others:
         sys.stdout.write(f"The secrets in {directory} stay, because {others[0]} may use them.\n")

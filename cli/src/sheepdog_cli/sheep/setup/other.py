@@ -16,6 +16,7 @@ from sheepdog.model.hosts import host_of
 from sheepdog.model.node import Node
 from sheepdog.plugins import require
 from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli.dog.session import Session
 from sheepdog_cli.reach import opener
 from sheepdog_cli.service_user import give_to_service
@@ -120,7 +121,7 @@ def _begin(host: Host, given: Given, token: Token, authority: Authority | None) 
 
 
 def _check_secrets(host: Host, token: Token, authority: Authority | None) -> None:
-    if token.secret is not None and os.path.exists(host.secret) and files.read_secret(host.secret) != token.secret:
+    if token.secret is not None and may_exist(host.secret) and files.read_secret(host.secret) != token.secret:
         raise ConfigError(f"{host.secret} contains the secret of another cluster; remove it if no sheep here needs it")
     if authority is not None:
         certificates.check(host.config, authority)

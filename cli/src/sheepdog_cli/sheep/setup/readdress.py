@@ -29,6 +29,7 @@ from sheepdog.model.hosts import NodeState, host_of
 from sheepdog.model.node import default_zone, parse_address
 from sheepdog.plugins import make_cluster_driver
 from sheepdog.toolkit import textfiles
+from sheepdog.toolkit.directories import may_exist
 from sheepdog.toolkit.options import split_options
 from sheepdog.wire.opcodes import Op
 from sheepdog_cli.dog.cluster.admin import NODE_LIST_BYTES
@@ -135,7 +136,7 @@ def _move_host(host: Host, settings: Settings, wanted: Moves, *, force: bool) ->
     values: dict[str, object] = {"cluster": _with_voters(config.cluster, voters, address, wanted)} if voters else {}
     if address != settings.address:
         _renew_certificate(config.transport, wanted)
-        for base in filter(os.path.isdir, settings.bases):
+        for base in filter(may_exist, settings.bases):
             former = dict.fromkeys([*read_former_addresses(base), settings.address])
             textfiles.write_text(os.path.join(base, former_addresses.FILE), "\n".join([*former, ""]), mode=0o644)
         # A default zone would change with the address, and could become that of another host.
