@@ -10,7 +10,7 @@ from functools import partial
 
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.lost_writes import report_losses
+from sheepdog.daemon.lost_writes import losses_of
 from sheepdog.daemon.recovery.records.notes import FileNotes
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.disk_identity import FileIdentity
@@ -76,7 +76,7 @@ class Directories:
             plugins.make_object_store, node.notes.mark_durably,
         )  # fmt: skip
         self._open[node.number] = stores.first, node.notes
-        report_losses(stores, node.storedir, node.identity)
+        node.identity.found |= losses_of(stores, node.storedir, accepted=node.identity.accepted)
 
     def _abandon(self, number):
         if number in self._open:

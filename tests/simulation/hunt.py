@@ -19,6 +19,7 @@ from pathlib import Path
 from ..commit import head
 from ..mutations.probes import Probes, files_of, union
 from ..mutations.subjects import BRANCHES
+from .product.marks import RARE_SEEDS, too_rare
 from .product.plan import SEEDS_PER_CLUSTER, Plan
 from .product.runner import Runner
 
@@ -102,6 +103,8 @@ def main(words):
     print("Seeds with each shape, fault, command and mark:")
     for name in sorted(seen, key=lambda name: (not name.startswith(("shape", "fault", "command")), name)):
         print(f"{seen[name]:6} {name}")
+    if count >= RARE_SEEDS and (rare := too_rare(seen, count)):
+        print(f"In fewer than one seed of {RARE_SEEDS}: {', '.join(rare)}")
     if reached:
         print(*probes.report(union(reached)), sep="\n")
     rate = 60 * count / (time.monotonic() - began_s)

@@ -78,11 +78,14 @@ class Disk:
     def spoil(self, host, block=BAD):
         self.shard(host).overwrite(b"rotten", block * BLOCK)
 
-    def lose_with_checksum(self, host, sectors):
-        """The block becomes unreadable, and nothing is left by which its content could be recognized."""
+    def forget_checksums(self, host):
         self.shard(host)
         self.stores[host].engine._disks.open[0].checkpoint()
         self.shard(host).forget_checksums()
+
+    def lose_with_checksum(self, host, sectors):
+        """The block becomes unreadable, and nothing is left by which its content could be recognized."""
+        self.forget_checksums(host)
         sectors.spoil(*self.shard(host).place(BAD * BLOCK))
 
     def bad_blocks(self):
@@ -145,6 +148,40 @@ def test_another_bad_block_on_each_host(on_disk, hosts, redundancy):
 
         assert disk.bad_blocks() == [[]] * 3 and not await disk.lost()
         assert await disk.health() == "healthy"
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(2, "2"), (3, "2:1")])
+@pytest.mark.parametrize("damaged", [0, 1])
+@pytest.mark.parametrize("first", ["read", "write"])
+def test_a_bad_block_without_its_checksum(on_disk, hosts, redundancy, damaged, first):
+    """One host has lost both. No guest gets its bytes, and no write computes the parity from them."""
+
+    async def scenario(_, disk):
+        host = disk.hosts[damaged]
+        disk.spoil(host)
+        disk.forget_checksums(host)
+
+        if first == "write":
+            await disk.write(BAD * disk.width * BLOCK + 1024, b"p" * 512)
+
+        assert not await disk.lost()
+        assert await disk.health() == "healthy" and disk.shard(host).read_bytes().count(b"rotten") == 0
+
+    on_disk(scenario, hosts, redundancy)
+
+
+@pytest.mark.parametrize(("hosts", "redundancy"), [(1, "1"), (2, "2"), (3, "2:1")])
+def test_no_host_has_checksums(on_disk, hosts, redundancy):
+    """The guest waits only for the comparison, and not for the scrub."""
+
+    async def scenario(_, disk):
+        for host in disk.hosts:
+            disk.forget_checksums(host)
+
+        with trio.fail_after(3):
+            assert not await disk.lost()
 
     on_disk(scenario, hosts, redundancy)
 
@@ -444,6 +481,30 @@ def test_an_unreadable_sector_without_a_checksum_and_a_reboot(
     on_disk(scenario, hosts, redundancy)
 
 
+@pytest.mark.parametrize("is_rewritten", [False, True])
+@pytest.mark.parametrize(("hosts", "redundancy", "away"), [(2, "2", 0), (2, "2", 1), (3, "2:1", 2)])
+def test_a_sector_is_lost_with_its_checksum_after_the_object_has_changed(
+    on_disk, monkeypatch, hosts, redundancy, away, is_rewritten
+):
+    """No other node takes the place of the absent one. Its block counts, unless a guest has written there since."""
+    sectors = BadSectors(monkeypatch)
+
+    async def scenario(simulation, disk):
+        await simulation.nodes[0].sheep.control.settings.change([Change(DEGRADED_WRITES, b"", ON)])
+        await simulation.kill(disk.hosts[away])
+        await trio.sleep(30)
+        await disk.write(BAD * disk.width * BLOCK * is_rewritten, b"n" * BLOCK)
+        disk.lose_with_checksum(disk.hosts[0 if away else 1], sectors)
+
+        await simulation.restart(disk.hosts[away])
+        await simulation.settled()
+        await disk.scrub()
+
+        assert await disk.lost() == ({BAD} if is_rewritten else set())
+
+    on_disk(scenario, hosts, redundancy)
+
+
 @pytest.mark.parametrize("cause", ["damaged side file", "another store"])
 def test_lost_checksums_are_replaced_soon(on_disk, cause):
     """The node waits neither for the next pass nor for a restart. It opens another store when its disks return."""
@@ -465,22 +526,6 @@ def test_lost_checksums_are_replaced_soon(on_disk, cause):
         await trio.sleep(2 * CATCH_UP_S)
 
         assert store.known(key) and not sheep.scrubber.status()["started"]
-
-    on_disk(scenario, 2, "2")
-
-
-def test_a_node_logs_the_end_of_a_large_write_soon(on_disk):
-    """Until then, a start after a power loss would take damage to its blocks for an interrupted write."""
-
-    async def scenario(_, disk):
-        logs = [disk.stores[host].engine._disks.open[0] for host in disk.hosts]
-        await disk.write(0, b"1" * 64 * BLOCK)
-        await disk.write(0, b"2" * 64 * BLOCK)
-        assert all(log.lacks_flushed for log in logs)
-
-        await trio.sleep(0.2)
-
-        assert not any(log.lacks_flushed for log in logs)
 
     on_disk(scenario, 2, "2")
 

@@ -77,6 +77,31 @@ def test_a_long_rebuild_leaves_little_for_the_last_round(on_disk, monkeypatch):
     on_disk(scenario)
 
 
+@pytest.mark.parametrize(("seconds", "rounds"), [([40, *[20] * 8], 3), ([64, 32, 16, 8, *[9] * 5], 5)])
+def test_rounds_that_get_no_shorter_end_the_catch_up(on_disk, monkeypatch, seconds, rounds):
+    """The guests write as fast as the node copies. More rounds would only keep the cluster degraded."""
+    apply, taken = CatchUp._apply, []
+
+    async def apply_slowly(catch_up, oids, **options):
+        if catch_up._following and not catch_up._passes.is_running and not catch_up.is_ready:
+            taken.append(seconds[len(taken)])
+            await trio.sleep(taken[-1] / 10)
+        await apply(catch_up, oids, **options)
+
+    async def scenario(simulation, disk):
+        await simulation.kill(2)
+        await disk.has_kept_ring()
+        await disk.write_all()
+        monkeypatch.setattr(CatchUp, "_apply", apply_slowly)
+
+        await simulation.restart(2)
+        await disk.check()
+
+        assert len(taken) == rounds
+
+    on_disk(scenario)
+
+
 def test_a_kept_write_changes_no_block(on_disk, moved, monkeypatch):
     """Each write lease of an erasure-coded object begins and ends with such a decision."""
     monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
@@ -148,8 +173,41 @@ def test_a_host_without_room_does_not_serve(on_disk, held, monkeypatch, copied):
         await trio.sleep(30)
         await disk.write_all()
 
-        assert simulation.nodes[2].sheep.recovery.facts() == {"replicas": "standby", "no_room": True}
+        assert simulation.nodes[2].sheep.recovery.facts().items() >= {("replicas", "standby"), ("no_room", True)}
         assert any("has no space" in one.text for one in (await api(simulation, 0).health()).problems)
+        is_full.clear()
+        await disk.check()
+
+    on_disk(scenario, 3)
+
+
+def test_a_host_that_fills_up_after_it_was_ready_does_not_serve(on_disk, monkeypatch):
+    """Another member takes longer to get ready, and the host runs out of space meanwhile."""
+    monkeypatch.setattr(commits, "UNMARKED_MAX", 0)
+    apply, is_ready, is_full, slow = Patch.apply, CatchUp.is_ready.fget, [], set()
+
+    def apply_if_room(patch, store, key, **options):
+        if is_full and is_data(key.oid):
+            raise StoreFull("the disk is full")
+        apply(patch, store, key, **options)
+
+    async def scenario(simulation, disk):
+        monkeypatch.setattr(Patch, "apply", apply_if_room)
+        monkeypatch.setattr(CatchUp, "is_ready", property(lambda one: one._state.me.id not in slow and is_ready(one)))
+        await simulation.kill(2)
+        await simulation.until(lambda: len(disk.state.members) < 3, "the next epoch")
+        slow.add(simulation.nodes[1].node.id)
+        await simulation.restart(2)
+        await trio.sleep(10)
+
+        is_full.append(True)
+        await disk.write_all()
+        await trio.sleep(2)
+        slow.clear()
+        await trio.sleep(30)
+
+        assert simulation.nodes[2].sheep.recovery.facts().items() >= {("replicas", "standby"), ("no_room", True)}
+        await disk.write_all()
         is_full.clear()
         await disk.check()
 

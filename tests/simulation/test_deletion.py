@@ -8,8 +8,10 @@ import pytest
 import trio
 
 from sheepdog.daemon.catalog import returned_references
+from sheepdog.daemon.catalog.deletions import Deletions
 from sheepdog.daemon.catalog.returned_references import ReturnedReferences
 from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.catalog.vid_rows import kept
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.references import is_map_write
 from sheepdog.daemon.objects.removals import Removals
@@ -250,6 +252,57 @@ def test_a_damaged_volume_goes_during_recovery(monkeypatch):
         await trio.sleep(10)
 
         assert all(recovery.whole() for recovery in staying)
+
+    run(scenario, setup="init")
+
+
+def test_the_search_after_an_outage_waits_for_an_absent_inode(monkeypatch):
+    """Only the inode tells that its deletion was interrupted."""
+    is_away, step = trio.Event(), Deletions.step
+
+    async def step_late(*what):
+        await is_away.wait()
+        await step(*what)
+
+    async def scenario(simulation):
+        await family(simulation, redundancy="1")
+        table = simulation.nodes[0].sheep.state.vdis
+        (vid,) = (state.vid for state in table.states() if not table.readonly(state.vid))
+        (host,) = simulation.copies_of(inode_oid(vid), 1)
+        monkeypatch.setattr(Deletions, "step", step_late)
+        await api(simulation, 0).delete_volume("disk")
+        await restart_all(simulation, simulation.fork_random())
+        await simulation.kill(host)
+        await trio.sleep(10)
+        is_away.set()
+        await trio.sleep(100)
+
+        await simulation.restart(host)
+        await trio.sleep(100)
+
+        assert vid in simulation.nodes[0].sheep.state.vdis.spent
+        await check(simulation, "disk", b"a" * 6, "s")
+
+    run(scenario, setup="init")
+
+
+def test_a_snapshot_that_may_be_deleted_hides_no_reference():
+    """After an outage with its inode on an absent disk, only its row is known, which does not say that it is deleted.
+
+    Recovery must not take its cleared map for that of its descendants, or it drops their objects.
+    """
+
+    async def scenario(simulation):
+        one = await family(simulation)
+        await one.take_snapshot("disk", "t")
+        await one.wait(await one.delete_snapshot(("disk", "s")))
+        sheep = simulation.nodes[0].sheep
+        (deleted,) = (state for state in sheep.state.vdis.states() if state.deleted)
+        sheep.state.vdis.put(kept(deleted))
+
+        references, oid = sheep.recovery.missing._references, data_oid(deleted.vid, 0)
+
+        assert await references.referenced(oid) and await references.named(oid)
 
     run(scenario, setup="init")
 

@@ -148,6 +148,37 @@ def test_fence_behind_a_slow_transfer(transfer_s, survives):
     simulate(1, scenario)
 
 
+def test_a_new_connection_ends_the_older_ones():
+    """A write that the network holds in a broken connection is not made after those on the next one."""
+
+    async def scenario(simulation):
+        await simulation.start(4)
+        await simulation.format(copies=COPIES, shift=20)
+        guest = simulation.client("guest")
+        oid, primary, (gateway, _) = await make_object(simulation, guest)
+        guest.gateway = gateway.number
+        guest.move()
+        await guest.write(oid, 0, b"first")
+        older = next(one for one, node in primary.sheep.fences.incoming.items() if node == gateway.sheep.state.me.id)
+        sender, held = older.channel.peer, []
+        sender.write = lambda buffers: held.append(b"".join(buffers))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(guest.write, oid, 0, OLD)
+            await trio.sleep(0.2)
+            link, sender._told = sender.receiver, True
+            link.closed(ConnectionResetError())  # only the gateway learns of it
+        await guest.write(oid, 0, NEW)
+        del sender.write
+        sender.write(held)
+        await trio.sleep(1)
+
+        assert OLD in b"".join(held)
+        assert simulation.check_copies(oid, COPIES)[: len(NEW)] == NEW
+
+    simulate(1, scenario)
+
+
 def throttle(channel, bytes_per_s):
     """From now on the channel sends at this rate."""
     write, free_at = channel.write, 0.0

@@ -1,6 +1,7 @@
 """A snapshot, clone or rename that is completed late must fit what has happened in the meantime."""
 
 from functools import partial
+from pathlib import Path
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from sheepdog.model.inode import map_offset
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_store_packs.testing import packed_shards
 
 from .guests import BLOCK, Guest, MiB
 from .managing import api, on_cluster, read, write
@@ -112,6 +114,66 @@ def test_the_inode_of_an_unfinished_child_is_lost(monkeypatch, operation):
         await check(simulation, "disk", b"bb")
         assert (await one.take_snapshot("disk", "u")).vid == vid
         await check(simulation, "disk", b"bb")
+
+    run(scenario, setup="init")
+
+
+def corrupt_inode(simulation, stores, vid):
+    for node in simulation.running():
+        (disk,) = stores.of(node)._disks.open
+        disk.seal()
+        for shard in packed_shards(Path(disk.disk.path)):
+            if shard.name.oid == inode_oid(vid):
+                shard.overwrite(b"rotten", 0)
+
+
+@pytest.mark.parametrize(
+    ("operation", "writes"), [("snapshot", 1), ("snapshot", 3), ("rollback", 0), ("rollback", 3), ("clone", 1)]
+)
+def test_the_inode_of_an_unfinished_child_is_corrupt(stores, monkeypatch, operation, writes):
+    """The data from before stays readable, and the name can be used."""
+    real, allowed = ChildMaker._write, iter(range(writes))
+
+    async def fail_later(*what):
+        if next(allowed, None) is None:
+            raise RequestError("the disks are full")
+        await real(*what)
+
+    async def scenario(simulation):
+        one = await family(simulation, 2, "1")
+        await fill(simulation, "disk", range(2), b"b")
+        with monkeypatch.context() as patch, pytest.raises(RequestError):
+            patch.setattr(ChildMaker, "_write", fail_later)
+            await OPERATIONS[operation](one)
+        vdis = simulation.nodes[0].sheep.state.vdis
+        ((child, (_, retired)),) = vdis.half_done.items()
+        has_retired = retired and (await simulation.nodes[0].sheep.control.vdis.header(retired)).is_snapshot
+        corrupt_inode(simulation, stores, child)
+        if has_retired:
+            await one.wait(await one.delete_volume("disk"))
+        else:
+            await check(simulation, "disk", b"bb")
+            await one.take_snapshot("disk", "u")
+
+        await check(simulation, "disk", b"aa", "s")
+        assert not vdis.half_done
+
+    run(scenario, setup="init")
+
+
+def test_the_inode_of_an_unfinished_child_is_corrupt_after_an_outage(stores, monkeypatch):
+    """No member tracks the child then, and only the inode had its mark."""
+
+    async def scenario(simulation):
+        one = await family(simulation, 2, "1")
+        await fill(simulation, "disk", range(2), b"b")
+        vid = (await one.get_volume("disk")).vid
+        await outage_in(simulation, monkeypatch, partial(one.take_snapshot, "disk", "t"))
+
+        corrupt_inode(simulation, stores, vid + 1)
+
+        await check(simulation, "disk", b"bb")
+        assert vid + 1 not in simulation.nodes[0].sheep.state.vdis.in_use
 
     run(scenario, setup="init")
 

@@ -1,10 +1,11 @@
-"""A snapshot of an erasure-coded volume that has a write on only some of its shards."""
+"""An erasure-coded volume that has a write on only some of its shards."""
 
 import pytest
 import trio
 
 from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
 from sheepdog.daemon.objects.striped_undo import ShardUndo
+from sheepdog.errors import StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.results import Result
@@ -12,7 +13,9 @@ from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .guests import BLOCK, Guest, MiB, make_disk
 from .outages import POLICY_2_1
+from .test_bad_blocks import on_disk  # noqa: F401  a fixture
 from .test_freed_objects import later
+from .test_local_store import machines  # noqa: F401  a fixture
 
 OLD, NEW = b"o" * BLOCK, b"n" * BLOCK
 
@@ -53,3 +56,26 @@ def test_the_snapshot_never_changes(monkeypatch, fails_after_s):
         assert first == await content() == OLD
 
     simulate(1, scenario, redundancies=[sheepdog_redundancy()])
+
+
+def test_a_rollback_frees_the_space_of_its_write(on_disk, monkeypatch):  # noqa: F811
+    """What was a hole is one again, and not a stored block of zeros."""
+    write = ShardUndo.write
+
+    def miss_the_parity(undo, key, *arguments, **options):
+        if key.index < 2:
+            write(undo, key, *arguments, **options)
+        else:
+            arguments[-1](Result.NO_SPACE, None)
+
+    async def scenario(_, disk):
+        before = [bytes(disk.shard(host).layout.layers) for host in disk.hosts]
+
+        monkeypatch.setattr(ShardUndo, "write", miss_the_parity)
+        with pytest.raises(StoreFull):
+            await disk.write(8 * BLOCK, b"n" * 64 * BLOCK)
+        await trio.sleep(5)
+
+        assert [bytes(disk.shard(host).layout.layers) for host in disk.hosts] == before and not await disk.lost()
+
+    on_disk(scenario, 3, "2:1")

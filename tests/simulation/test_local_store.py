@@ -12,7 +12,7 @@ import trio
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.lost_writes import note_torn_log, report_losses
+from sheepdog.daemon.lost_writes import losses_of, note_torn_log
 from sheepdog.daemon.recovery.records.change_record import ChangeRecord
 from sheepdog.daemon.recovery.records.notes import Notes
 from sheepdog.daemon.recovery.transfer import fingerprints
@@ -52,7 +52,7 @@ class Machines:
             node.notes.mark_durably, log_torn=partial(note_torn_log, node.notes),
         )  # fmt: skip
         self.stores[node.number] = stores.first
-        report_losses(stores, node.storedir, node.identity)
+        node.identity.found |= losses_of(stores, node.storedir, accepted=node.identity.accepted)
         return stores.first
 
     abandon = staticmethod(abandon)

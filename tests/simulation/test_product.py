@@ -1,4 +1,4 @@
-"""Fixed seeds of the simulation in ``product``, and the proofs that it repeats and that it finds bugs.
+"""Fixed seeds of the simulation in ``product``, and the proof that it repeats.
 
 A change of the product changes what a seed does. So a test that needs a rare event names it, and runs further seeds
 until one has reached it. Every seed on the way must pass.
@@ -17,24 +17,24 @@ from ..mutations.probes import files_of
 from .product import limits
 from .product.marks import LOGGED
 from .product.plan import (
+    ATTRIBUTES,
     DATA_DISK,
     ENCRYPTED,
-    ORDINARY,
+    FAULTS,
+    HABITS,
+    HYPERVOLUME,
     PLAIN,
     PREALLOCATED,
     REDUNDANCIES,
     TWO_DISKS,
     TWO_NODES,
-    WITNESS,
     WRITE_BACK,
     Plan,
 )
 from .product.runner import CHECKOUT, Runner
+from .product.small_plans import SEEDS, SMALL, THREE, TWO
 
-SEEDS = range(32)
 LEVELS = ("info", "warning", "error")
-THREE, TWO = (PLAIN,) * 3, (PLAIN, PLAIN, WITNESS)
-SMALL = {"rounds": 1, "object_bytes": 1 << 20, "commands": ("snapshot",), "sequence": "", "volume": ORDINARY}
 
 
 def case(name, marks, *, slow=True, **fixed):
@@ -72,6 +72,11 @@ CASES = [
     case(
         "lost_disk", ["a node runs without its disks", "a node uses its disks again"],
         hosts=(DATA_DISK, TWO_DISKS, DATA_DISK), redundancies=("2",), faults=("lost_disk",),
+    ),
+    case(
+        "absent_disks", ["rule: a returning disk is stale", "attributes: a value is read", "s3: a value is read"],
+        hosts=(TWO_DISKS,) * 3, redundancies=("2",), faults=("absent_disks",), sequence="comings_and_goings",
+        habits=(HYPERVOLUME, ATTRIBUTES), serves_s3=True, grace_s=2,
     ),
     case(
         "alone", ["a disk is missed"],
@@ -164,34 +169,12 @@ def test_followers_outlast_a_leader_that_they_cannot_reach(runner):
     assert "a leader hands over" in outcome.marks and "a silent member is dropped" not in outcome.marks
 
 
-def bug(name, symptom, *, slow=True, **fixed):
-    usual = {"hosts": TWO, "redundancies": ("2",), "faults": ("outage",), "period_s": 2.0, "degraded_writes": True}
-    return pytest.param(symptom, SMALL | usual | fixed | {"planted": name}, id=name, marks=[pytest.mark.slow] * slow)
+def test_a_seed_has_few_kinds_of_faults():
+    """They meet more often than many would. Yet a hunt of 200 seeds has every fault and habit."""
+    plans = [Plan.draw(seed) for seed in range(200)]
 
-
-BUGS = [
-    bug("log_is_not_flushed", "a record that is not durable", slow=False),
-    bug("packs_are_not_flushed", "a power cut"),
-    bug("vote_is_not_stored", "has not stored that vote"),
-    bug("log_is_replayed_in_file_order", "the last", log_bytes=512 << 10, period_s=30.0, sequence="reboot"),
-    bug("checkpoint_frees_before_checksums_are_flushed", "frees the records"),
-    bug("large_overwrites_are_not_flushed", "a power cut"),
-    bug("snapshot_does_not_drain_writes", "is taken during", faults=("wrong_clock",)),
-    bug("classic_snapshot_does_not_drain_writes", "is taken during", faults=("wrong_clock",)),
-    bug("entries_are_acknowledged_before_their_flush", "has not stored it", slow=False),
-    bug("discards_are_not_recorded", "has not recorded", hosts=THREE, redundancies=("3",), sequence="reboot"),
-    bug("degraded_writes_reach_one_replica", "acknowledged by 1 zones", hosts=(PLAIN,) * 4, sequence="reboot"),
-    bug("cached_writes_die_with_their_process", "was killed", faults=("kill",), volume=WRITE_BACK, rounds=2),
-    bug("old_replica_is_taken", "serves", hosts=THREE, redundancies=("2:1",), sequence="relay"),
-]
-
-
-@pytest.mark.parametrize(("symptom", "fixed"), BUGS)
-def test_planted_bug(runner, symptom, fixed):
-    """The first seed that fails names the rule that the bug breaks."""
-    failures = (runner.run(Plan.draw(seed, **fixed)).failure for seed in SEEDS)
-
-    assert symptom in next(filter(None, failures), "no seed has failed")
+    assert max(len(plan.faults) for plan in plans) == 3
+    assert {name for plan in plans for name in (*plan.faults, *plan.habits)} == {*FAULTS, *HABITS}
 
 
 def test_every_mark_matches_a_log_line():
@@ -232,7 +215,7 @@ def test_the_only_current_replica_is_not_damaged():
 @pytest.mark.slow
 def test_a_seed_repeats(runner):
     """Another interpreter, with other hashes and without the seed before, logs the same lines at the same times."""
-    fixed = {"hosts": THREE, "faults": ("power_cut", "kill"), "redundancies": ("2:1",), "rounds": 1}
+    fixed = {"hosts": THREE, "faults": ("power_cut", "kill"), "redundancies": ("2:1",), "rounds": 1, "serves_s3": True}
     command = [sys.executable, "-m", "tests.simulation.hunt", "--seeds", "1", "--plan", repr(fixed)]
     runner.run(Plan.draw(0, **fixed))
     here = runner.run(Plan.draw(1, **fixed))

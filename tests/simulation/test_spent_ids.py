@@ -7,6 +7,7 @@ import trio
 
 from sheepdog.daemon.catalog import spending
 from sheepdog.daemon.catalog.spending import Spending
+from sheepdog.daemon.recovery.run.absent_data import AbsentData
 from sheepdog.daemon.recovery.run.sweep import Sweeper
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.vdi_table import VdiTable
@@ -154,8 +155,12 @@ def test_a_vid_with_objects_stays(redundancy):
 
 
 @pytest.mark.parametrize("absent", ["object", "map"])
-def test_absent_replicas_keep_a_vid(absent):
-    """No member has an object of the vid, but a map names it, or cannot be read. The data returns with its host."""
+def test_absent_replicas_keep_a_vid(monkeypatch, absent):
+    """No member has an object of the vid, but a map names it, or cannot be read. The data returns with its host.
+
+    The epoch becomes clean without that host, as it does in release 1.5. Otherwise no vid would be spent at all.
+    """
+    monkeypatch.setattr(AbsentData, "_on_absent_hosts", lambda _: trio.sleep(0))
 
     async def scenario(simulation):
         one, _ = await build(simulation, 4, "1")

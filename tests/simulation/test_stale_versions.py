@@ -13,6 +13,8 @@ from sheepdog.daemon.recovery.run import stale_marker
 from sheepdog.daemon.recovery.run.completion import Completion
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.planner import Planner
+from sheepdog.daemon.recovery.run.returning import SavedProgress
+from sheepdog.model.features import Feature
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
@@ -278,6 +280,25 @@ def test_all_nodes_die_after_a_volume_got_fewer_replicas(monkeypatch, cause):
             await scene.sheep(0).control.admin.force_recover(Request(Op.FORCE_RECOVER, data_length=1 << 20))
         await disk.check()
         assert not simulation.nodes[2].notes._saved.lowered
+
+    simulate(1, scenario, setup="init")
+
+
+@pytest.mark.parametrize("with_epochs", [True, False])
+def test_a_crash_right_after_a_count_was_lowered_and_raised(monkeypatch, with_epochs):
+    """A node has neither checked its replicas since, nor saved anything in the background."""
+    if with_epochs:
+        monkeypatch.setattr(vdi, "Feature", Feature)
+
+    async def scenario(simulation):
+        with monkeypatch.context() as patch:
+            patch.setattr(SavedProgress, "save_soon", lambda _: None)
+            disk, scene = await lower_unchecked(simulation, monkeypatch), Scene(simulation)
+            await scene.sheep(0).control.vdis.alter_copies(vid_of(disk.oids[0]), 3, 0)
+            await trio.sleep(1)
+            await scene.crash()
+        await scene.start(0, 1, 2)
+        await disk.check()
 
     simulate(1, scenario, setup="init")
 

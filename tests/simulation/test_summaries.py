@@ -345,7 +345,7 @@ def test_replicas_that_were_handed_back(monkeypatch, planted):
         simulate(1, scenario, setup="init")
 
 
-async def coded_absence(simulation, asked):
+async def coded_absence(simulation, asked, revived):
     """Some objects of a 2:1 volume change while a node is absent. Returns those that its return reads, and them."""
     disk = await Disk().make(simulation, policy=0x11, objects=24)
     changed = [oid for oid in disk.oids if next(iter(simulation.copies_of(oid, 3))) == 0][::2]
@@ -355,6 +355,7 @@ async def coded_absence(simulation, asked):
     asked.clear()
     await back(simulation, 0)
     read = set(filter(is_data, asked))
+    assert revived and revived.isdisjoint(changed), "an outdated shard is live again"
     for number in (1, 2):  # so that each shard is needed once
         disk.client.gateway = 0
         await simulation.kill(number)
@@ -370,6 +371,14 @@ def test_shards_that_come_back(monkeypatch, planted):
     """The other nodes revive the erasure-coded shards that they had handed over, and read only the changed ones."""
     asked, serve = set(), VersionServer.serve
     monkeypatch.setattr(VersionServer, "serve", lambda self, key, *rest: asked.add(key.oid) or serve(self, key, *rest))
+    revived, revive = set(), batches.Batches.revive
+
+    async def noting(*words):
+        keys = await revive(*words)
+        revived.update(key.oid for key in keys)
+        return keys
+
+    monkeypatch.setattr(batches.Batches, "revive", noting)
     options = {"setup": "init", "recovery_delay_s": 600, "redundancies": [sheepdog_redundancy()]}
     if planted:
 
@@ -378,9 +387,8 @@ def test_shards_that_come_back(monkeypatch, planted):
 
         monkeypatch.setattr(batches, "changed_since", nothing)
     with pytest.raises(SimulationFailed, match="outdated") if planted else nullcontext():
-        for seed in range(1, 20 if planted else 2):  # the primary's rebuild often comes first, and hides the bug
-            read, changed = simulate(seed, lambda simulation: coded_absence(simulation, asked), **options)
-            assert read <= changed
+        read, changed = simulate(1, lambda simulation: coded_absence(simulation, asked, revived), **options)
+        assert read <= changed
 
 
 @pytest.mark.slow

@@ -4,7 +4,9 @@ import os
 
 import pytest
 
+from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.model.ids import data_oid
+from sheepdog.model.journal_entry import JournalKind, scan
 from sheepdog.model.ring import Ring
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
@@ -25,6 +27,7 @@ async def lose_the_last_record(scene, machines, tmp_path, oid, victim):  # noqa:
 
     def damage():
         (base / PACKS_END).write_bytes(end)
+        os.setxattr(base / "obj", log_format.END_ATTRIBUTE, end)
         with open(base / PACKS_LOG, "r+b") as log:
             os.pwrite(log.fileno(), b"rot", log_format.read_log(f"{base}/obj/packs").records[-1].at + 1000)
 
@@ -139,5 +142,33 @@ def test_a_data_shard_does_not_undo_a_large_write(machines, monkeypatch, tmp_pat
         for _ in range(2):
             assert set(await reader.read(oid, offset, length)) == set(b"3")
             await simulation.settled()
+
+    simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])
+
+
+@pytest.mark.parametrize("place", [0, 2])
+def test_one_damaged_entry_does_not_roll_back_a_small_write(machines, monkeypatch, tmp_path, place):  # noqa: F811
+    """The node knows that its entry was complete, so its lack of the write is no evidence."""
+    store = LogEnds._store
+    # Only a flushed end file outlasts the power loss.
+    monkeypatch.setattr(LogEnds, "_store", lambda ends, **flushes: any(flushes.values()) and store(ends, **flushes))
+
+    async def scenario(simulation):
+        scene = await Scene(simulation).build(3, 3, POLICY_2_1)
+        oid = data_oid(scene.vid, 0)
+        victim = next(node for node in scene.nodes if node.sheep.placer.placement(oid).index == place)
+        await simulation.client("guest").write(oid, 0, b"3" * SIZE)
+        await scene.crash()
+
+        def rot():
+            with open(tmp_path / str(victim.number) / "strip_log0", "r+b") as log:
+                last = [one for one in scan(log.read()) if one.entry.kind is JournalKind.UNDO][-1]
+                os.pwrite(log.fileno(), b"rotten", last.at + 600)
+
+        machines.damage = rot
+        await scene.start(victim.number, *(node.number for node in scene.nodes if node is not victim))
+        await simulation.settled()
+
+        assert set(await simulation.client("reader").read(oid, 0, SIZE)) == set(b"3")
 
     simulate(1, scenario, setup="init", redundancies=[sheepdog_redundancy()])

@@ -7,7 +7,7 @@ from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
-from sheepdog.model.settings import CACHE, WRITE_BACK, Change
+from sheepdog.model.settings import CACHE, REMOVED, WRITE_BACK, Change
 from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
@@ -16,8 +16,10 @@ from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .guests import BLOCK, Guest, MiB
+from .outages import survive_ends
 from .test_faults import broken_connections, seeds
 from .test_open_volumes import isolated
+from .test_stopping import terminated
 
 OBJECTS = 6
 
@@ -66,6 +68,10 @@ class Disk:
         async with trio.open_nursery() as nursery:
             for number in numbers:
                 nursery.start_soon(cut, self.simulation.nodes[number])
+
+    async def give_up(self, numbers):
+        names = [self.simulation.nodes[number].node.id.text.encode() for number in numbers]
+        await self.guest.sheep.control.settings.change([Change(REMOVED, name, "removed") for name in names])
 
     async def restart(self):
         for node in self.simulation.nodes:
@@ -164,14 +170,13 @@ def test_replica_loses_power_before_the_flush(lost, away_s):
 @pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True])
 def test_all_replicas_lose_power(back):
-    """The next flush fails, once, whether or not the replicas have returned."""
+    """The next flush fails, once, when the replicas have returned or are given up."""
 
     async def scenario(disk):
         await disk.write(1)
-        await disk.cut_power(*disk.replicas(0))
+        await disk.cut_power(*(lost := disk.replicas(0)))
         await trio.sleep(5)
-        if back:
-            await disk.restart()
+        await (disk.restart() if back else disk.give_up(lost))
 
         with pytest.raises(SheepdogError) as failure:
             await disk.guest.flush()
@@ -182,6 +187,42 @@ def test_all_replicas_lose_power(back):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_flush_waits_for_all_replicas(monkeypatch, copies, crash):
+    """Only their return shows whether they have stopped cleanly. Health names them, and other clients do not wait."""
+    survive_ends(monkeypatch)
+
+    async def scenario(disk):
+        sheep, outcomes = disk.guest.sheep, []
+        volume = await sheep._guest_volumes(lambda: True).open("disk")
+        sheep.gateway.flushes.tick = lambda now: None  # it would confirm the writes before the stop
+        await disk.write(1)
+        away = [disk.simulation.nodes[number] for number in disk.replicas(0)]
+        if crash:
+            await disk.cut_power(*disk.replicas(0))
+        for node in () if crash else away:
+            terminated(node.sheep, monkeypatch)
+        await trio.sleep(5)
+        for node in () if crash else away:
+            await node.kill(power=True)
+        volume.flush(lambda error, _: outcomes.append(error and error.result))
+        await trio.sleep(400)
+        with pytest.raises(SheepdogError) as failure:
+            await disk.guest.flush()
+        assert not outcomes and failure.value.result == Result.HALT
+        assert {one.node for one in sheep.waits.by_volume()["disk"]} == {node.node.id.text for node in away}
+
+        await disk.restart()
+        await trio.sleep(5)
+
+        assert outcomes == [Result.EIO if crash else None]
+        assert crash or await disk.after_outage() == [1] * OBJECTS
+
+    run(scenario, copies=copies)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["abandon", "stop_waiting"])
 def test_a_loss_outlasts_a_flush_whose_client_has_gone(leave):
     """The client reconnects and repeats the flush, which fails too."""
@@ -189,7 +230,8 @@ def test_a_loss_outlasts_a_flush_whose_client_has_gone(leave):
     async def scenario(disk):
         volume, again = disk.guest.volume, await Guest.open(disk.simulation.nodes[-2])
         await disk.write(1)
-        await disk.cut_power(*disk.replicas(0))
+        await disk.cut_power(*(lost := disk.replicas(0)))
+        await disk.give_up(lost)
 
         with pytest.raises(SheepdogError):
             await completed(lambda done: (volume.flush(done), getattr(volume, leave)()))

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from . import limits
 from .faults import Faults
 from .hosts import RAFT_PORT
-from .plan import WITNESS
-from .system.kernel import sleep
+from .plan import IDLE, WITNESS
+from .system.kernel import kernel, sleep
 from .system.network import network
 
 DROPPED_S = 8.0  # the cluster has dropped a silent host after this time
@@ -56,9 +56,16 @@ class Absences(Faults):
 
     def _keep_busy(self, seconds):
         """A few requests at a time, so that some meet each step of a recovery."""
+        until_s = kernel.now + seconds
         for _ in range(8):
             self.world.burst(1)
             self.world.status_changed.wait(seconds / 8)
+        sleep(max(0, until_s - kernel.now))
+
+    def _forget(self):
+        """The guests pause until the nodes no longer remember which objects were written last."""
+        plan = self.world.plan
+        self.world.rest(rest_s(self.random) if IDLE in plan.habits else min(2 * plan.period_s + 1, 5))
 
     def alone(self):
         """After an outage, a disk drops out while its host waits for the others. Only a test asks for this."""
@@ -108,6 +115,30 @@ class Absences(Faults):
         second_comes_back()
         self._keep_busy(1)
 
+    def comings_and_goings(self):
+        """Disks drop out on several hosts, mostly while another host misses writes. All return in any order."""
+        world, chance, (first, *others) = self.world, self.random, self._storing()
+        world.reckless = True
+        if not any(map(self._usable_disks, others)):
+            self.relay()
+            return
+        returns = [self._leave(first)] if chance.random() < 0.8 else []
+        self._work(8)
+        self._forget()
+        world.count("fault", "absent_disks")
+        disks = self._drop_disks(others if returns else [first, *others])
+        self._keep_busy(chance.choice((3, 8)))
+        if (crash := chance.choice(("", "", "", "kill", "outage"))) == "kill":
+            self.kill(chance.choice(others))
+        elif crash:
+            self.outage(first, may_be_late=False)
+        returns += chance.sample(disks, len(disks))
+        if chance.random() < 0.3:
+            chance.shuffle(returns)
+        for number, come_back in enumerate(returns):
+            come_back()
+            self._keep_busy(8) if not number else sleep(chance.choice((0, 0, 1, 4)))
+
     def firewall(self):
         """The leader's Raft port is blocked. It is not the first voter, so it has opened some connections itself."""
         world = self.world
@@ -119,6 +150,11 @@ class Absences(Faults):
         world.note(f"block port {RAFT_PORT} into {leader.name}")
         sleep(DROPPED_S)
         network.rules.remove(rule)
+
+
+def rest_s(chance):
+    """Longer than two periods of a real node's upkeep."""
+    return chance.uniform(65, 130)
 
 
 @contextmanager

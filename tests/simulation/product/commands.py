@@ -42,10 +42,12 @@ from .plan import (
     VOLUMES,
     WITNESS,
     WRITE_BACK,
+    MiB,
 )
-from .system.kernel import kernel, sleep
+from .system.kernel import Waiters, kernel, sleep
 
 OBJECTS = 4  # of a new volume
+HYPER_OBJECT_BYTES = 4 * MiB
 VOLUMES_MAX, SNAPSHOTS_MAX, HOSTS_MAX = 3, 4, 8
 PATIENCE_S = 20.0
 ELSEWHERE = "10.0.0.200"  # no host of the cluster
@@ -57,10 +59,15 @@ class Operator:
         self._routes = world.random("routes")
         self.voters = ()
         self.draining = []
+        self.wanted, self.asked = [], Waiters()
 
-    def command(self):
-        """Gives one command of the plan, if any applies."""
-        names = self.world.plan.commands
+    def ask_for(self, names):
+        """One of these commands is the next."""
+        self.wanted[:] = [names]
+        self.asked.wake_all()
+
+    def command(self, names):
+        """Gives one of these commands, if any applies."""
         for name in self.random.choices(names, [COMMANDS[name] for name in names], k=10):
             noted = len(self.world.history)
             self.world.burst(4)
@@ -128,7 +135,7 @@ class Operator:
         if len(self.world.volumes) >= VOLUMES_MAX:
             return
         kind = self.random.choice(VOLUMES) if self.world.volumes else plan.volume
-        redundancy = self.random.choice(plan.redundancies)
+        redundancy = self.random.choice(plan.redundancies) if self.world.volumes else plan.redundancies[0]
         if kind == WRITE_BACK and ":" in redundancy:
             kind = ORDINARY
         image = Image(f"v{next(self.world.numbers)}", OBJECTS * plan.object_bytes, kind=kind)
@@ -145,6 +152,19 @@ class Operator:
             self.insist(f"preallocate {image.volume}", lambda: self._preallocate(made.vid))
         self.world.count("volume", kind)
         self._add_volume(image)
+
+    def create_empty(self):
+        """Returns the name of a new volume that no guest and no other command uses."""
+        name = f"v{next(self.world.numbers)}"
+        self.insist(f"create {name}", lambda: self.call("create_volume", name, MiB))
+        return name
+
+    def create_hypervolume(self):
+        """No other command uses it, because it cannot have snapshots."""
+        image = Image(f"v{next(self.world.numbers)}", 2 * HYPER_OBJECT_BYTES, object_bytes=HYPER_OBJECT_BYTES)
+        create = partial(self.call, "create_volume", image.volume, image.size_bytes, hyper=True)
+        self.insist(f"create the hypervolume {image.volume}", create)
+        return image
 
     def _preallocate(self, vid):
         """As ``dog vdi create -P``."""

@@ -8,6 +8,7 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.journal_entry import scan
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.payloads import GivingUp
 from sheepdog_cli.dog.session import Quit
 from sheepdog_store_packs import log_format
 
@@ -34,12 +35,12 @@ class DiskErrors:
             self._while_dark(host, what, action, everywhere=how == "all")
         self.world.burst()
 
-    def _while_dark(self, host, what, action, *, everywhere, survival=None):
+    def _while_dark(self, host, what, action, *, everywhere):
         hosts = []
 
         def cut():
             hosts.extend(self.world.hosts if everywhere else [host])
-            kept = self.random.choice(self.world.plan.survivals) if survival is None else survival
+            kept = self.random.choice(self.world.plan.survivals)
             for one in hosts:
                 one.cut_power(kept)
             action()
@@ -116,7 +117,7 @@ class DiskErrors:
     # ---- damage that looks like an interrupted write
 
     def bad_last_record(self, host):
-        """After a power cut that tears nothing, the last record of a write log has a wrong bit."""
+        """After a power cut, the last record of a write log has a wrong bit."""
 
         def flip():
             logs = [(path, file, _last_record(path, file)) for path, file in host.node_files() if path.endswith(LOGS)]
@@ -126,7 +127,7 @@ class DiskErrors:
                     self.world.note(f"bad bit in {host.name}:{path} at {offset}")
                     file.flip_bit(offset)
 
-        self._while_dark(host, f"damage on {host.name}", flip, everywhere=self.random.random() < 0.8, survival=0.0)
+        self._while_dark(host, f"damage on {host.name}", flip, everywhere=self.random.random() < 0.8)
 
 
 def _last_record(path, file):
@@ -148,4 +149,4 @@ def plug_failed_disks(world, operator, problems):
         if host.name in world.failing:
             world.note(f"the operator plugs {host.name}:{path} again")
             with suppress(SheepdogError, Quit), operator._session(host) as session:
-                session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512))
+                session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512), variant=GivingUp.FORCE.after(b""))

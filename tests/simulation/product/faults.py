@@ -6,14 +6,14 @@ from . import limits
 from .disk_errors import DiskErrors
 from .hosts import PORT, RAFT_PORT
 from .lost_disks import LostDisks
-from .plan import FAULTS, WITNESS
+from .plan import WITNESS
 from .system.kernel import Waiters, kernel, sleep
 from .system.network import network
 from .system.storage import FLUSH_S, PAGE
 
 DAMAGE = ("bad_bits", "missing_files", "bad_sectors", "read_errors", "failing_writes", "bad_last_record")
 LOSSES = (*DAMAGE, "lost_disk")
-HARMLESS = ("outage", "short_reads", "wrong_clock")  # they expose no host
+HARMLESS = ("outage", "short_reads", "wrong_clock", "absent_disks")  # they expose no host, or say which
 DURATIONS_S = (0.3, 1, 1, 3, 3, 7, 7, 12)  # the cluster drops a silent member after 5 s
 DAY_S = 86400
 
@@ -21,12 +21,18 @@ DAY_S = 86400
 class Faults(DiskErrors, LostDisks):
     def __init__(self, world, chance):
         self.world, self.random = world, chance
+        self._has_come = False  # the moment for which the fault has waited
 
-    def inject(self):
-        """Runs one fault of the plan, unless the limits allow none."""
+    def inject(self, moment=""):
+        """Runs one fault of the plan, unless the limits allow none.
+
+        :param moment: the first fault of the plan strikes at such a moment (``moments``), on its host.
+        """
         world, names = self.world, self.world.plan.faults
-        for name in self.random.choices(names, [FAULTS[name] for name in names], k=10):
-            host = self.random.choice([host for host in world.hosts if not host.removed])
+        aimed = moment and world.moments.wait(moment, self.random)
+        for name in [names[0]] * bool(aimed) + self.random.choices(names[bool(world.plan.moments) :] or names, k=10):
+            host = aimed or self.random.choice([host for host in world.hosts if not host.removed])
+            self._has_come, aimed = bool(aimed), None
             others = limits.bystanders(world, host, name)
             fits = name in HARMLESS or limits.may_expose(world, {host.name}, damage=name in LOSSES, others=others)
             if fits:
@@ -56,7 +62,11 @@ class Faults(DiskErrors, LostDisks):
                 action()
                 waiters.wake_all()
 
-        if self.random.random() < 0.8:
+        if self._has_come:
+            self._has_come = False
+            host.set_trap(self.random.randint(1, self.random.choice((1, 3, 6))), once)
+            waiters.wait_for(lambda: done, self.random.choice((0, 0.02, 0.02)))
+        elif self.random.random() < 0.8:
             host.set_trap(self.random.randint(1, self.random.choice((10, 40, 120))), once)
             for _ in range(40):
                 self.world.burst(4)
@@ -82,7 +92,7 @@ class Faults(DiskErrors, LostDisks):
             self.world.note(f"{host.name} has power")
             host.restore_power()
 
-    def outage(self, host):
+    def outage(self, host, *, may_be_late=True):
         """Sometimes one host returns so late that the others may continue without it."""
         hosts = []
 
@@ -90,7 +100,7 @@ class Faults(DiskErrors, LostDisks):
             hosts.extend(self.world.hosts)  # another host may have joined while the fault waited for its moment
             self._cut(*hosts)
 
-        late = self.random.random() < 0.2 and limits.may_expose(self.world, {host.name}, damage=False)
+        late = may_be_late and self.random.random() < 0.1 and limits.may_expose(self.world, {host.name}, damage=False)
         if late:
             self.world.exposed.add(host.name)
         self._strike(host, "power cut on all hosts", cut)

@@ -1,21 +1,26 @@
 """Verifying guests on NBD. Each runs on some host, and moves to another one when it loses its connection.
 
+A *remote* guest has a machine of its own, and reaches its gateway over the network. When it gives a request up, that
+machine vanishes without closing the connection, and the guest continues on a new one.
+
 Requests cost CPU time, so the guests send them in bursts around the faults and commands, and few in between. On a
 write-back volume, a write counts as acknowledged when a flush on the same connection has succeeded.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from sheepdog.testing.verifying import guest as verifying
 from sheepdog.testing.verifying.history import NEVER, History
 
 from . import limits, nbd
 from .hosts import NBD_PORT
-from .plan import ORDINARY, WRITE_BACK
+from .plan import ORDINARY, REMOTE, WRITE_BACK
 from .requests import Request, draw, regions
-from .system.kernel import Process, Waiters, kernel, sleep
+from .system.kernel import Host, Process, Waiters, kernel, sleep
+from .system.network import LOOPBACK, network
 
-STALL_S = 300.0  # longer than all faults of a round and the healing after them
+STALL_S = 400.0  # longer than all faults of a round and the healing after them
+REMOTE_PATIENCE_S, VANISHED_S = 2.0, 25.0
 
 
 @dataclass(eq=False)
@@ -30,6 +35,7 @@ class Image:
     content: dict[int, bytes] | None = None  # of a snapshot once it has been read, by the offset of each region
     guests: list = field(default_factory=list)
     kind: str = ORDINARY
+    object_bytes: int = 0  # if they are not those of the plan
     is_clone: bool = False
     idle: set = field(default_factory=set)  # the indexes of the objects that the guests do not change now
     fenced: int = NEVER  # the moment of the rules since which no guest's host may write
@@ -51,28 +57,48 @@ class Client:
         self.random = world.random(f"{name} {next(world.numbers)}")
         self.block_bytes = world.plan.block_bytes
         self.verifier = verifying.Guest(image.history, name, self.block_bytes)
-        self.process = Process(self.random.choice(world.members()), name)
+        self.gateway = self.random.choice(world.members())
+        self.process = Process(self.gateway, name)
         self.patience_s = STALL_S
         self.connection = None
         self._connected = 0  # a moment of the rules
         self._cached = []  # the changes that wait for a flush
 
+    @property
+    def plan(self):
+        plan = self.world.plan
+        return replace(plan, object_bytes=self.image.object_bytes) if self.image.object_bytes else plan
+
+    @property
+    def is_remote(self):
+        return False
+
     def regions(self, size_bytes):
-        return regions(self.world.plan, size_bytes)
+        return regions(self.plan, size_bytes)
+
+    def _move_in(self):
+        """Returns the address of the gateway."""
+        if not self.is_remote:
+            self.process.host = self.gateway
+            return LOOPBACK
+        number = next(self.world.numbers)
+        self.process.host = host = Host(f"vm{number}", f"10.0.{1 + number // 250}.{1 + number % 250}")
+        network.hosts[host.address] = host
+        return self.gateway.address
 
     def connect(self):
         began_s = kernel.now
         while self.connection is None:
-            host, began = self.process.host, self.world.rules.now()
+            address, began = self._move_in(), self.world.rules.now()
             try:
-                if not host.powered:
+                if not self.process.host.powered:
                     raise ConnectionRefusedError("its host is down")
-                self.connection = nbd.Connection(NBD_PORT, self.image.export, min(self.patience_s, 5.0))
+                self.connection = nbd.Connection((address, NBD_PORT), self.image.export, min(self.patience_s, 5.0))
             except OSError as error:
                 if kernel.now > began_s + STALL_S:
                     raise AssertionError(f"{self.name} cannot open {self.image.export}: {error}") from None
                 sleep(0.3)
-                self.process.host = self.random.choice(self.world.members())
+                self.gateway = self.random.choice(self.world.members())
             else:
                 self.connection.wait_at_most(self.patience_s)
                 self._connected = began
@@ -86,7 +112,7 @@ class Client:
     def exchange(self, requests):
         """Sends the requests together. Returns the data of the reads that succeeded, by their offsets."""
         history, began_s, flushable = self.image.history, kernel.now, list(self._cached)
-        pending, found, where = {}, {}, f"{self.name} on {self.process.host.name}"
+        pending, found, where = {}, {}, f"{self.name} on {self.gateway.name}"
         codes, sent = {}, self.world.rules.now()  # on a write-back volume
         is_refused = False
         try:
@@ -123,16 +149,18 @@ class Client:
             for _, changes in pending.values():
                 self._end(changes, acknowledged=False)
                 kernel.marks["a guest gives up a write"] += bool(changes)
+            self.world.left_s[self.connection.port] = kernel.now
+            if self.process.host is not self.gateway:
+                _vanish(self.process.host)
+                sleep(limits.TAKEOVER_S)
             self.disconnect()
-            self.process.host = self.random.choice(self.world.members())
+            self.gateway = self.random.choice(self.world.members())
         if any(codes.values()):
             self._end(list(self._cached), acknowledged=False)
         elif self.connection is not None and any(_flushes(requests[cookie]) for cookie in codes):
             self._end(flushable, acknowledged=True)
             until = self.world.rules.now() if all(map(_flushes, requests)) else sent
-            self.world.rules.acknowledgements.check_flushed(
-                self.process.host, self.image.volume, self._connected, until
-            )
+            self.world.rules.acknowledgements.check_flushed(self.gateway, self.image.volume, self._connected, until)
         if is_refused:
             self.disconnect()
         return found
@@ -195,6 +223,14 @@ class Client:
             sleep(1)
 
 
+def _vanish(host):
+    """When the machine is back, it resets its former connections."""
+    kernel.marks["a guest vanishes"] += 1
+    host.powered = False
+    network.forget(host)
+    kernel.after(VANISHED_S, setattr, host, "powered", True)
+
+
 def _flushes(request):
     return request.kind == nbd.FLUSH or request.flags & nbd.FUA
 
@@ -202,7 +238,7 @@ def _flushes(request):
 def read_image(world, image, host=None):
     """Reads and checks a whole image. A snapshot must never change."""
     client, found = Client(world, image, "reader"), []
-    client.process.host = host or client.process.host
+    client.gateway = host or client.gateway
     client.process.spawn(lambda: found.append(client.read_all())).join()
     if image.tag:
         for offset, data in (image.content or {}).items():
@@ -220,13 +256,12 @@ def inherited(world, snapshot):
     return history
 
 
-class Guest(Client):
-    def __init__(self, world, image):
-        super().__init__(world, image, f"guest{next(world.numbers)}")
-        self.patience_s = self.random.choice((STALL_S, STALL_S, 3.0))
+class Actor:
+    """A client that takes a ``step`` whenever a burst asks for one, and every few seconds unless the guests rest."""
+
+    def begin(self):
         self._due, self._stopping, self._woken = 0, False, Waiters()
         self._thread = self.process.spawn(self._run)
-        image.guests.append(self)
 
     def burst(self, batches):
         self._due = max(self._due, batches)
@@ -244,13 +279,57 @@ class Guest(Client):
         self._stopping = True
         self._woken.wake_all()
         self._thread.join()
-        self.image.guests.remove(self)
 
     def _run(self):
         while not self._stopping:
-            if self._due or not self._woken.wait_for(lambda: self._due or self._stopping, self.random.uniform(0.5, 4)):
-                self.connect()
-                what = self.random, self.world.plan, self.image, self.connection.size_bytes
-                self.exchange([draw(*what) for _ in range(self.random.choice((1, 1, 2, 3)))])
+            self._woken.wait_for(lambda: self._due or self._stopping, self.random.uniform(0.5, 8))
+            if not self._stopping and (self._due or kernel.now > self.world.resting_until_s):
+                self.step()
                 self._due = max(0, self._due - 1)
+
+
+class Guest(Client, Actor):
+    def __init__(self, world, image):
+        super().__init__(world, image, f"guest{next(world.numbers)}")
+        self.patience_s = self.random.choice((STALL_S, STALL_S, 3.0))
+        self.begin()
+        image.guests.append(self)
+
+    @property
+    def is_remote(self):
+        return REMOTE in self.world.plan.habits
+
+    def step(self):
+        if self.is_remote and self.process.host is self.gateway:  # it has been running since the cluster was built
+            self.disconnect()
+        if self.is_remote:  # it gets no reset from a gateway that has lost its power
+            self.patience_s = min(self.patience_s, REMOTE_PATIENCE_S)
+        self.connect()
+        what = self.random, self.plan, self.image, self.connection.size_bytes
+        self.exchange([draw(*what) for _ in range(self.random.choice((1, 1, 2, 3)))])
+
+    def _run(self):
+        super()._run()
         self.disconnect()
+
+    def stop(self):
+        super().stop()
+        self.image.guests.remove(self)
+
+
+class Hypervolume(Guest):
+    """The guest of a volume whose map is a B-tree."""
+
+    def __init__(self, world, image):
+        self._moments = []  # pairs of a time and a moment of the history
+        super().__init__(world, image)
+
+    def step(self):
+        super().step()
+        self._moments.append((kernel.now, self.image.history.now()))
+
+    def settle(self, since_s):
+        self.image.history.settle(max((moment for at_s, moment in self._moments if at_s <= since_s), default=0))
+
+    def check(self):
+        read_image(self.world, self.image)

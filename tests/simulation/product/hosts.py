@@ -19,7 +19,7 @@ from .system.kernel import Host, Process, kernel
 from .system.network import network
 from .system.storage import Directory, File, FileSystem
 
-PORT, RAFT_PORT, NBD_PORT = 7000, 7100, 10809
+PORT, RAFT_PORT, NBD_PORT, S3_PORT = 7000, 7100, 10809, 8000
 BASE, CONFIG, SECRET = "/srv/sheepdog", "/srv/etc/sheep.toml", "/srv/etc/secret"
 DISK_BYTES = 64 << 30
 RESTART_S = 2.0  # as in the systemd unit
@@ -138,10 +138,11 @@ class Machine(Host):
         several = self.layout == TWO_NODES
         disks = tuple(f"{path}/node" if several else path for path in self.data_disks)
         self.settings = Settings(
-            cluster, self.address, PORT, BASE, disks, nbd=f"127.0.0.1:{NBD_PORT}", processes=several,
+            cluster, self.address, PORT, BASE, disks, nbd=f"0.0.0.0:{NBD_PORT}", processes=several,
             witness=self.layout == WITNESS,
         )  # fmt: skip
-        self.write(CONFIG, self.settings.text() + f'volume-keys = "{SECRET}"\n')
+        http = f'http = "host=127.0.0.1,port={S3_PORT},s3,anonymous"\n' * self.world.plan.serves_s3
+        self.write(CONFIG, self.settings.text() + f'volume-keys = "{SECRET}"\n' + http)
 
     def node_files(self):
         """The path and the inode of each file of the nodes."""

@@ -12,24 +12,26 @@ What no release can promise:
   current replica. That excuses no error, but such a *bystander* counts as exposed when damage is drawn with it.
 * While a disk is full, and until the nodes have tried it again, a change may fail with ENOSPC.
 * After a fault, a flush of a write-back volume may report that cached writes are lost.
+* A gateway trusts a client for 3 s after the last packet of its machine. A guest whose machine vanishes without closing
+  its connection continues elsewhere only after that time.
 * At most one host has damaged Raft files, and never the only voter.
 * A bad bit in a pack is not combined with damage to other files, which may hold the checksum that would reveal it.
 * Damage strikes only while the exposed hosts are within the tolerance, because it could otherwise hit the only replica
   of a write. After bad bits, other hosts may be absent beyond the tolerance. After missing files they may not, since a
   node can still write to an open file that is gone, and neither after errors of a whole disk, which it may give up.
-* The last record of a log is damaged on purpose only after a power cut that tears nothing. If another host's record is
-  torn as well, nothing tells which of the two has the acknowledged write.
 
 Not simulated at all: TLS, and with it the effect of a member's wrong clock on certificates (wrong clocks themselves are
 drawn without limit); splicing.
 """
 
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S
+from sheepdog.toolkit.net.streams import HEARD_MS
 
 from .hosts import BASE
 from .plan import WITNESS, WRITE_BACK
 
 ROOM_AGAIN_S = 2 * ROOM_RETRY_S
+TAKEOVER_S = HEARD_MS / 1000
 
 
 def bystanders(world, host, fault):

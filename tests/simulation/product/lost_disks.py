@@ -1,4 +1,4 @@
-"""The fault of a data disk that dies or is pulled. It comes back, late or early, or the operator replaces it."""
+"""The faults of data disks that die or are pulled. They come back, late or early, or the operator replaces one."""
 
 import errno
 import os
@@ -8,7 +8,9 @@ from sheepdog.daemon.storage.disk_watch import PROBES
 from sheepdog.errors import RequestError
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.wire.opcodes import Op
+from sheepdog.wire.payloads import GivingUp
 
+from . import limits
 from .hosts import DISK_BYTES
 from .plan import TWO_NODES
 from .system.kernel import kernel, sleep
@@ -37,14 +39,15 @@ class DeadDirectory(Directory):
 class LostDisks:
     """A part of ``Faults``."""
 
-    def lost_disk(self, host):
+    def _usable_disks(self, host):
+        """A new node has no labels yet, and the second node of a host has its base directory on its disk."""
+        has_any = host.joined and host.layout != TWO_NODES
+        return [path for path in host.data_disks if has_any and (host, path) not in self.world.lost_disks]
+
+    def _take_disk(self, host, path):
+        """Returns the function that brings the disk back, or a blank one."""
         world, chance = self.world, self.random
-        paths = [path for path in host.data_disks if (host, path) not in world.lost_disks]
-        # A new node has no labels yet, and the second node of a host has its base directory on its disk.
-        if not paths or not host.joined or host.layout == TWO_NODES:
-            return
-        world.lacks_files = True  # the node may give the disk up, so it is no host that merely returns
-        world.lost_disks.add((host, path := chance.choice(paths)))
+        world.lost_disks.add((host, path))
         disk, hole, how = host.disks[path], FileSystem(host, DISK_BYTES), chance.choice(("dies", "is pulled"))
 
         def take_away():
@@ -56,30 +59,62 @@ class LostDisks:
             host.list_mounts()
             disk.root.cover = DeadDirectory(hole) if how == "dies" else hole.root
 
+        def put_back(*, is_replaced=False):
+            while disk.hangs:
+                sleep(0.1)
+            sleep(disk.flush_s[1])  # a flush that was under way has ended
+            found = hole.root.entries.keys() - PROBES  # a power cut may interrupt a probe
+            assert not found, f"{host.name} has written {found} into the empty mount point {path}"
+            new = FileSystem(host, DISK_BYTES) if is_replaced else disk
+            if any(isinstance(getattr(one, "inode", None), DeadFile) for one in kernel.descriptors.values()):
+                new.device = FileSystem(host, DISK_BYTES).device  # an open file keeps the former number in use
+            new.root.cover = None
+            new.lose_power(chance.choice(world.plan.survivals))
+            world.note(f"{host.name}:{path} {'is blank' if is_replaced else 'is back'}")
+            host.disks[path] = new
+            host.mount(path, new.root)
+            host.list_mounts()
+            if is_replaced:
+                world.damaged.add(host.name)
+                plug_again(world, host, path)
+            world.lost_disks.remove((host, path))
+
         self._strike(host, f"{host.name}:{path} {how}", take_away)
-        if chance.random() < 0.4:
+        return put_back
+
+    def lost_disk(self, host):
+        if paths := self._usable_disks(host):
+            self.world.lacks_files = True  # the disk may never come back
+            put_back = self._take_disk(host, self.random.choice(paths))
+            if self.random.random() < 0.4:
+                self._last()
+                self.power_cut(host)
             self._last()
-            self.power_cut(host)
+            put_back(is_replaced=self.random.random() < 0.5)
+
+    def _drop_disks(self, hosts):
+        """Most of the hosts lose a disk, and a few all. Returns a function for each that brings it back intact."""
+        world, chance, returns = self.world, self.random, []
+        for host in hosts:
+            paths = self._usable_disks(host)
+            if paths and limits.may_expose(world, {host.name}, damage=False):
+                world.exposed.add(host.name)
+                for path in chance.sample(paths, chance.choice((0, 1, 1, 1, 1, 1, 1, len(paths)))):
+                    if path in self._usable_disks(host):  # another fault may have taken it meanwhile
+                        returns.append(self._take_disk(host, path))
+        return returns
+
+    def absent_disks(self, _):
+        """Disks drop out on any number of hosts, however few failures the volumes tolerate, and return intact."""
+        world, chance = self.world, self.random
+        world.reckless, members = True, world.members()
+        returns = self._drop_disks(chance.sample(members, chance.randint(1, len(members))))
         self._last()
-        while disk.hangs:
-            sleep(0.1)
-        sleep(disk.flush_s[1])  # a flush that was under way has ended
-        found = hole.root.entries.keys() - PROBES  # a power cut may interrupt a probe
-        assert not found, f"{host.name} has written {found} into the empty mount point {path}"
-        if is_replaced := chance.random() < 0.3:
-            disk = FileSystem(host, DISK_BYTES)
-            world.damaged.add(host.name)
-        if any(isinstance(getattr(one, "inode", None), DeadFile) for one in kernel.descriptors.values()):
-            disk.device = FileSystem(host, DISK_BYTES).device  # an open file keeps the former number in use
-        disk.root.cover = None
-        disk.lose_power(chance.choice(world.plan.survivals))
-        world.note(f"{host.name}:{path} {'is blank' if is_replaced else 'is back'}")
-        host.disks[path] = disk
-        host.mount(path, disk.root)
-        host.list_mounts()
-        if is_replaced:
-            plug_again(world, host, path)
-        world.lost_disks.remove((host, path))
+        if chance.random() < 0.3:
+            self.outage(members[0], may_be_late=False)
+        for put_back in chance.sample(returns, len(returns)):
+            self._last() if chance.random() < 0.5 else sleep(0.1)
+            put_back()
 
 
 def plug_again(world, host, path):
@@ -89,7 +124,7 @@ def plug_again(world, host, path):
         if host.removed:
             return
         with world.commands._session(host) as session:
-            response = session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512))
+            response = session.call(Op.MD_PLUG, body=os.fsencode(path) + bytes(512), variant=GivingUp.FORCE.after(b""))
         # A node that has yet to notice the loss of the former disk also calls the path a duplicate.
         has_succeeded = b"duplicate path" in bytes(response.body) and host.disks[path].root.entries.keys() - PROBES
         if response.result and not has_succeeded:

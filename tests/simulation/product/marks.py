@@ -21,8 +21,8 @@ LOGGED = {
     "a node runs without its disks": r"the node runs without its disks",
     "a node uses its disks again": r"the node uses its disks again",
     "a disk is missed": r"it was pulled or unmounted",
-    "a disk is given up": r"the node continues without the disk",
-    "a disk that was given up returns": r"the disk %s is back",
+    "a node continues without a disk": r"the node continues without the disk",
+    "an absent disk returns": r"the disk %s is back$",
     "a dead process is expelled": r"is dead: its process has exited",
     "a silent member is dropped": r"is dead: no heartbeat",
     "a node joins again": r"the session with the cluster ended",
@@ -43,6 +43,15 @@ LOGGED = {
     "a vid is spent": r"need no inode any more",
     "a voter cannot write": r"this voter stops responding",
 }
+RARE = (
+    "a node continues without a disk", "an absent disk returns", "a node uses its disks again",
+    "a guest waits for a host", "a guest gives up a write", "a guest vanishes", "a connection is replaced",
+    "a coded write is torn", "a write to shards is rolled back", "replicas are resynced", "a kept ring ends",
+    "a snapshot is resumed", "a vid is spent", "a volume is leased", "a silent member is dropped",
+    "a leader sends its snapshot", "a page is torn", "shared layers are merged", "private layers are merged",
+)  # fmt: skip
+"""The paths that guard data only after a fault. Each must act in one of ``RARE_SEEDS`` seeds."""
+RARE_SEEDS = 20
 ADDRESS = re.compile(r"0x[0-9a-f]{12}\b")  # in memory, which differs from run to run
 BUGS = re.compile(
     r"copy of the log of .* differs|truncating already-applied|raft log entry \d+ is invalid"
@@ -51,6 +60,11 @@ BUGS = re.compile(
 DAMAGE = re.compile(r"damaged|corrupt|lacks acknowledged|has lost entries|older copy|lost its stamp|is too short")
 """No node may say this unless the run has damaged a file."""
 TORN = re.compile(r"metadata ends with a damaged record|a damaged entry of recovery.removed")  # as after a power cut
+
+
+def too_rare(seen, count):
+    """:param seen: by mark, in how many of ``count`` seeds it has acted."""
+    return [name for name in RARE if seen[name] < max(1, count // RARE_SEEDS)]
 
 
 @cache

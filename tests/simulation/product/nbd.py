@@ -19,8 +19,9 @@ class Refused(OSError):
 class Connection:
     """Every method raises ``OSError`` when the connection is lost."""
 
-    def __init__(self, port, name, timeout_s):
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout_s)
+    def __init__(self, address, name, timeout_s):
+        self._socket = socket.create_connection(address, timeout_s)
+        self.port = self._socket.getsockname()[1]
         self._lengths = {}  # of the reads in flight
         try:
             self._negotiate(name.encode())

@@ -2,14 +2,21 @@
 
 import os
 
+from sheepdog.daemon.catalog.spending import Spending
 from sheepdog.daemon.catalog.vdi import Vdis
+from sheepdog.daemon.catalog.vdi_child import ChildMaker
 from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.objects.undo_decisions import UndoState
+from sheepdog.daemon.objects.volume_leases import GrantedVolumes
 from sheepdog.daemon.recovery.decide import newest
+from sheepdog.daemon.recovery.disk_return import DiskReturn
+from sheepdog.daemon.requests.fencing import Fences
 from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.volume_io.guests import GuestVolume
 from sheepdog.model import ring
 from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.journal import DurableJournal
-from sheepdog_store_packs import log_format
+from sheepdog_store_packs import log_format, moving, reading
 from sheepdog_store_packs.commits import LoggedDisk
 from sheepdog_store_packs.kept_writes import KeptWrites
 
@@ -26,6 +33,11 @@ def log_is_not_flushed():
 def packs_are_not_flushed():
     real = os.fdatasync
     os.fdatasync = lambda number: None if files.descriptor(number).path.endswith(".pack") else real(number)
+
+
+def cached_blocks_are_read_on_the_event_loop():
+    """The store reads its files although it must not wait."""
+    edit(reading.load, "if not wait:", "if False:")
 
 
 def vote_is_not_stored():
@@ -67,7 +79,7 @@ def degraded_writes_reach_one_replica():
 
 def old_replica_is_taken():
     """The search continues in older epochs while all nodes of a newer one are absent."""
-    edit(newest._Walk.steps, "if not is_unchanged and", "if False and")
+    edit(newest._Walk.steps, "elif not is_unchanged and", "elif False and")
 
 
 def classic_snapshot_does_not_drain_writes():
@@ -76,3 +88,35 @@ def classic_snapshot_does_not_drain_writes():
 
 def cached_writes_die_with_their_process():
     KeptWrites.add = lambda *_: True
+
+
+def volume_lease_covers_busy_objects():
+    edit(GrantedVolumes.grant, "(*primary.queues.busy_oids(), *marked)", "marked")
+
+
+def write_is_repeated_for_a_silent_client():
+    edit(GuestVolume._repeat, "while self._is_patient and", "if self._is_patient and")
+
+
+def returning_disk_stays_live():
+    edit(DiskReturn.mark_stale, "store.retire(key, epoch)", "pass")
+
+
+def anchors_are_spent_in_place_of_snapshots():
+    edit(Spending._candidates, "table.anchors.values()", "table.anchors")
+
+
+def moved_blocks_are_not_flushed():
+    edit(moving._copy, "disk.files.flush((slot >> 32,))", "pass")
+
+
+def torn_coded_write_counts_as_whole():
+    edit(UndoState.has, " and self.whole", "")
+
+
+def resumed_snapshot_counts_twice():
+    edit(ChildMaker.complete, " and _digest(references) == pending.digest", "")
+
+
+def older_connections_stay_open():
+    edit(Fences._hello, "self._end(older)", "pass")

@@ -7,11 +7,12 @@ The others have any size and place. A guest verifies only the regions, and the `
 from typing import NamedTuple
 
 from . import nbd
-from .plan import PREALLOCATED, WRITE_BACK, KiB
+from .plan import CROWDED, LARGE, PREALLOCATED, WRITE_BACK, KiB
 
 REACH = 12  # blocks on each side of a boundary
 LENGTHS = (1, 1, 1, 1, 2, 3, 4, 8, 20)  # in blocks
 LARGE_BYTES = (64 * KiB, 68 * KiB, 68 * KiB, 96 * KiB, 160 * KiB, 260 * KiB)  # the write log takes up to 64 KiB
+SHARD_LARGE_BYTES = (300 * KiB, 300 * KiB, 520 * KiB)  # more than that for each shard of any code
 KINDS = {nbd.WRITE: 12, nbd.READ: 6, nbd.FLUSH: 1, nbd.TRIM: 2, nbd.WRITE_ZEROES: 1}
 
 
@@ -39,6 +40,8 @@ def draw(chance, plan, image, size_bytes):
     (kind,) = chance.choices(list(KINDS), KINDS.values())
     if kind == nbd.FLUSH or (image.kind == WRITE_BACK and chance.random() < 0.15):
         return Request(nbd.FLUSH)
+    if CROWDED in plan.habits and chance.random() < 0.7:  # only plain writes earn leases
+        kind = nbd.WRITE
     offset, length = _range(chance, plan, kind, size_bytes)
     objects = range(offset // plan.object_bytes, (offset + length - 1) // plan.object_bytes + 1)
     if kind == nbd.READ or not image.idle.isdisjoint(objects):
@@ -59,8 +62,9 @@ def _range(chance, plan, kind, size_bytes):
     if share < (0.008 if kind == nbd.WRITE else 0.05):  # a whole object, and sometimes its neighbours' edges
         offset, more = chance.randrange(0, size_bytes, size), chance.choice((0, 0, 0, 4 * block))
         return max(offset - more, 0), min(offset + size + more, size_bytes) - max(offset - more, 0)
-    if share < 0.2:  # one end is in a region
-        length, at = chance.choice(LARGE_BYTES), chance.randrange(begin, end, block)
+    if share < (0.5 if LARGE in plan.habits else 0.2):  # one end is in a region
+        lengths = LARGE_BYTES + SHARD_LARGE_BYTES * (LARGE in plan.habits)
+        length, at = chance.choice(lengths), chance.randrange(begin, end, block)
         return min(max(at - chance.choice((0, length)), 0), size_bytes - length), length
     if share < 0.24:  # single bytes, between the regions
         offset = chance.randrange(0, size_bytes, size) + REACH * block + chance.randrange(16 * KiB)

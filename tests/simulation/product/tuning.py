@@ -90,7 +90,8 @@ def tune(plan):
     _replace(library, "SyncObjConf", partial(library.SyncObjConf, logCompactionMinEntries=plan.raft_entries))
     _replace(resync_scheduler, "LONG_PERIOD_S", plan.period_s)
     _replace(spending, "DELAY_S", plan.period_s / 4)
-    if random.Random(f"leases {plan.seed}").random() < 0.6:  # volumes have few objects here
+    _replace(spending, "AGAIN_S", 10.0)
+    if random.Random(f"leases {plan.seed}").random() < 0.8:  # volumes have few objects here
         for name, value in {"FORWARDED_MAX": 2, "PENALTY": 0, "SHARED": -8, "REVOKED_MAX": 2}.items():
             _replace(volume_leases, name, value)
     _replace(upkeep, "UPKEEP_S", plan.period_s)

@@ -21,6 +21,7 @@ from ...mutations.probes import Probes
 from . import planted, tuning
 from .children import Child, ChildError, end_with_parent
 from .marks import LogReader
+from .moments import Moments
 from .plan import SEEDS_PER_CLUSTER
 from .rules import Rules
 from .runner import Outcome
@@ -33,7 +34,7 @@ from .world import World
 CPU_S_MAX = 200  # catches a loop without end
 PRELOADED = (
     "sheepdog.daemon", "sheepdog.encryption", "sheepdog.toolkit.filestore", "sheepdog_cluster_raft",
-    "sheepdog_frontend_nbd", "sheepdog_redundancy_ec", "sheepdog_store_packs",
+    "sheepdog_frontend_http", "sheepdog_frontend_nbd", "sheepdog_redundancy_ec", "sheepdog_store_packs",
 )  # fmt: skip
 
 
@@ -45,6 +46,7 @@ def preload():
                 importlib.import_module(module.name)
     for kind, name in (("cluster", "raft"), ("frontend", "nbd"), ("store", "packs"), ("store", "plain")):
         plugins.load(kind, name)
+    plugins.load("frontend", "http")
     plugins.make_transport("tcp")
     plugins.installed_redundancies()
     plugins.installed_modules()
@@ -80,7 +82,7 @@ def build(cluster):
     logging.root.setLevel(os.environ.get("SHEEPDOG_SIMULATION_LOG", "INFO"))
     if cluster.planted:
         getattr(planted, cluster.planted)()
-    world.rules = Rules(world)
+    world.rules, world.moments = Rules(world), Moments(world)
     kernel.run(world.operator.spawn(scenario.build))
     return scenario
 

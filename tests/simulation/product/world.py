@@ -27,7 +27,10 @@ class World:
         self.reckless = False  # this round may expose more hosts than the redundancy tolerates
         self.struck_s = 0.0  # when the last fault began
         self.was_disturbed = self.is_disturbed = False  # by any fault: ever, and since the cluster was healthy
-        self.rules = None
+        self.rules = self.moments = None
+        self.others = []  # the clients of hypervolumes, attributes and S3, each with ``burst``, ``check`` and ``stop``
+        self.left_s = {}  # by the port of a guest's connection, when the guest has given it up
+        self.resting_until_s = 0.0  # no client sends a request of its own accord before that
         self.full_until_s = float("-inf")
         self.history, self.lines = [], []
         """What the operator and the faults did; and that together with the requests and the logs of all nodes."""
@@ -60,6 +63,14 @@ class World:
         for volume in self.volumes:
             for guest in volume.guests:
                 guest.burst(batches)
+        for client in self.others:
+            client.burst(-(-batches // 3))
+
+    def rest(self, seconds):
+        """The clients are idle, so that the nodes forget what they keep only for a while."""
+        self.note(f"the guests rest for {seconds:.0f} s")
+        self.resting_until_s = self.struck_s = kernel.now + seconds
+        sleep(seconds)
 
     def until(self, condition, what, pause_s=0.1):
         """Returns the first true result of ``condition()``.
@@ -71,7 +82,7 @@ class World:
             if kernel.now > max(began_s, self.struck_s) + HEAL_S:
                 states = "; ".join(f"{node.name}: {node.status or 'down'}" for node in self.nodes())
                 raise AssertionError(f"waiting in vain for {what() if callable(what) else what}\n{states}")
-            sleep(pause_s + (kernel.now - max(began_s, self.struck_s)) / 10)
+            sleep(pause_s + (kernel.now - min(kernel.now, max(began_s, self.struck_s))) / 10)
         return result
 
     def node_exited(self, node, code):

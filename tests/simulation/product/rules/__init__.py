@@ -6,13 +6,18 @@ only look: they change nothing, take no time and draw no random number. A damage
 """
 
 from .acknowledgements import Acknowledgements
+from .coded_writes import check_coded_writes
+from .departures import Departures
 from .event_loop import EventLoop
+from .families import Families
 from .files import Files
 from .healed import Healed
 from .kills import Kills
+from .orders import Orders
 from .packs import Packs
 from .raft import Raft
 from .replicas import Replicas
+from .returning_disks import ReturningDisks
 from .snapshots import Snapshots
 from .watch import Watch
 
@@ -27,6 +32,11 @@ class Rules:
         Packs(watch)
         Files(watch)
         EventLoop(watch)
+        Orders(watch)
+        Departures(watch)
+        ReturningDisks(watch)
+        Families()
+        check_coded_writes()
         self.now, self.acknowledgements = watch.now, Acknowledgements(watch, Replicas(watch))
         Snapshots(watch, self.acknowledgements)
         Kills(watch, self.acknowledgements)

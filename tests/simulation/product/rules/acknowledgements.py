@@ -74,7 +74,7 @@ class Acknowledgements:
         if not request.is_first or request.opcode == FORWARD_REMOVE or not (is_data(oid) or is_inode(oid)):
             return
         running, change, began_s = watch.here(), Change(oid, 0, 0, watch.now()), kernel.now
-        size = INODE_BYTES if is_inode(oid) else watch.world.plan.object_bytes
+        size = INODE_BYTES if is_inode(oid) else running.key_of(oid)[0].object_bytes
         promises = watch.promises.get(oid) or watch.promises.setdefault(oid, Promises(size))
         watch.unfinished[change] = request, running
         self._release_garbage(request, change, promises, running)
@@ -244,7 +244,7 @@ class Acknowledgements:
 def _is_marked(stored, oid):
     """In ``recovery.active``, in ``recovery.intents``, or by the end of a log."""
     packed, active, intents = struct.pack("<Q", oid), stored.file("recovery.active"), stored.file("recovery.intents")
-    for at in (0, notes._HALF_BYTES):
+    for at in (0, notes.MARKS_HALF_BYTES):
         (count,) = struct.unpack("<Q", durable_bytes(active, at, 8))
         if packed in durable_bytes(active, at + 8, 8 * count):
             return True

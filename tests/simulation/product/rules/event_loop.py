@@ -11,7 +11,7 @@ from sheepdog_store_packs.index import Index
 
 from ..system import files
 from ..system.kernel import kernel
-from ..system.storage import FileSystem
+from ..system.storage import File, FileSystem
 from . import hooks
 
 
@@ -21,9 +21,12 @@ class EventLoop:
         hooks.before(FileSystem, "before_change", self._touched)
         hooks.before(FileSystem, "wait_for_device", self._touched)
         hooks.before(files.Descriptor, "__init__", lambda _, inode, *__: self._touched(inode.system))
+        # Whatever the page cache has: Linux may read ahead, or read an extent tree, also with RWF_NOWAIT.
+        hooks.before(File, "read", lambda file, *_: self._touched(file.system))
+        hooks.before(files.Status, "__init__", lambda _, inode: self._touched(inode.system))
         for owner, name in ((PackDisks, "locked"), (Index, "_query"), (PackFiles, "read"), (LoggedDisk, "sync")):
             hooks.before(owner, name, self._may_wait)
-        hooks.before(SideFiles, "read", lambda *_, wait: wait and self._may_wait())
+        hooks.before(SideFiles, "read", self._may_wait)
 
     def _may_wait(self, *_):
         """These calls read the disk, or wait for a thread that does."""
@@ -32,7 +35,8 @@ class EventLoop:
 
     def _touched(self, system):
         """Neither the loop itself waits for a data disk, nor a thread with a lock that the loop takes."""
-        running = kernel.current and not system.volatile and self._watch.here()
+        is_alive = kernel.current and kernel.current.process.alive  # a fault damages files in the thread that it ends
+        running = is_alive and not system.volatile and self._watch.here()
         # The second node of a host has its base directory on its disk.
         if not running or running.node.index or system is running.node.host.disks["/"] or not running.is_member:
             return

@@ -89,17 +89,21 @@ class Replicas:
                 return
         raise AssertionError(f"{what}, but a power cut would lose acknowledged changes of {oid:016x}")
 
-    def _can_read(self, oid, placement, nodes, *bounds, without=None):
+    def _can_read(self, oid, placement, nodes, *bounds, without=None, is_in_use=lambda *_: True):
         found = set()
         for node in nodes:
             for index, version in self._watch.holds(node, oid, placement, *bounds):
-                if (node, version.name) != without:
+                if (node, version.name) != without and is_in_use(node, version):
                     found.add(index)
                 if len(found) >= placement.scheme.shards_to_read:
                     return True
         return False
 
     # ---- the end of a recovery
+
+    def _is_in_use(self, node, version):
+        running = self._watch.running(node)
+        return not running or any(disk.directory == version.disk.directory for disk in running.open_disks)
 
     def _announced(self, _, epoch):
         """The other nodes may delete their stale shards now."""
@@ -111,12 +115,11 @@ class Replicas:
             if promises.epoch > epoch or not watch.is_needed(oid, state.vdis):
                 continue
             placement, key = running.key_of(oid)
-            # No member knows of an object whose nodes are all absent.
+            # No member knows of an object whose nodes or disks are all absent.
             if key is not None and not running.shards.busy(key):
                 stored = any(version.name.key == key for version in running.stored.versions(oid))
-                is_absent = not (
-                    stored or self._can_read(oid, placement, [watch.node(one.id) for one in state.ring.storage])
-                )
+                nodes = [watch.node(one.id) for one in state.ring.storage]
+                is_absent = not (stored or self._can_read(oid, placement, nodes, is_in_use=self._is_in_use))
                 assert stored or is_absent, (
                     f"{running.node.name} has recovered epoch {epoch}, but a power cut would lose {oid:016x}"
                 )

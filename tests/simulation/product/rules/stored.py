@@ -147,7 +147,7 @@ class StoredDisk:
             for change in batch.blocks:
                 if change.kind is Kind.FLUSHED:
                     self._flushed.add((change.number, change.slot, change.first))
-                else:
+                elif change.kind is not Kind.HOLES:
                     self.logged[change.slot].append(change)
         self.layouts = {name: layout for name, layout in layouts.items() if layout}
         self.versions, self._users = defaultdict(list), None

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 from sheepdog.api import REPLICA, ShardKey
+from sheepdog.daemon.disk_bay import DiskBay
 from sheepdog.daemon.recovery.transfer import bad_blocks
 from sheepdog.daemon.sheep import Sheep
 from sheepdog.daemon.state import OK
@@ -28,6 +29,7 @@ class Running:
     stored: StoredNode
     sheep: Sheep | None = None
     disks: list = field(default_factory=list)  # each ``PackDisk`` that it has opened
+    returning: list = field(default_factory=list)  # those of them that it has opened outside its store
     checked: dict = field(default_factory=dict)  # by oid, what it serves and is known to have all promises
     is_due: bool = False
 
@@ -56,8 +58,13 @@ class Running:
 
     @property
     def open_disks(self):
-        """Each attempt to open a full disk leaves an object that the store never uses."""
-        return [disk for disk in self.disks if getattr(disk, "_is_loaded", False) and not disk._closed]
+        """Those that the node serves from.
+
+        Each attempt to open a full disk leaves an object that the store never uses. A disk that returns is opened by
+        itself, while it gets its logged writes and its shards become stale.
+        """
+        loaded = [disk for disk in self.disks if getattr(disk, "_is_loaded", False) and not disk._closed]
+        return [disk for disk in loaded if disk not in self.returning]
 
     def live(self, key):
         """The live shard as the process has it, or None."""
@@ -106,12 +113,16 @@ class Watch:
         hooks.before(bad_blocks, "create", self._inherits_damage)
         hooks.after(Sheep, "__init__", lambda sheep, *_: setattr(self.here(), "sheep", sheep))
         hooks.before(OpenedDisk, "_load", self._opened)
+        self._alone = set()  # the threads that do nothing but prepare a disk that returns
+        hooks.before(DiskBay, "open_alone", lambda *_: self._alone.add(kernel.current))
 
     def _opened(self, disk):
         running = self.here()
         running.stored.disk(disk.directory)
         if disk not in running.disks:
             running.disks.append(disk)
+        if kernel.current in self._alone:
+            running.returning.append(disk)
 
     def _inherits_damage(self, *_, **__):
         """The node stores a shard whose only source has bad blocks. It keeps those bad on purpose."""

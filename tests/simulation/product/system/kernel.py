@@ -154,6 +154,7 @@ class Process:
     def __init__(self, host, name):
         self.host, self.name = host, name
         self.alive, self.stopped = True, False
+        self.resumed_s = 0.0
         self.threads, self.deferred = [], []
         self.descriptors = {}
         self.handlers = {}  # of signals
@@ -180,7 +181,7 @@ class Process:
 
     def resume(self):
         """As SIGCONT."""
-        self.stopped = False
+        self.stopped, self.resumed_s = False, kernel.now
         while self.deferred:
             kernel.after(kernel.random.random() * WAKE_S, kernel.resume, *self.deferred.pop())
 

@@ -5,7 +5,7 @@ import errno
 import os
 
 from . import files, sockets
-from .kernel import kernel, sleep
+from .kernel import Waiters, kernel, sleep
 
 
 def _with_errno(function):
@@ -51,10 +51,6 @@ def _named(file, size=0):
         return None
 
 
-def is_named(file):
-    return _named(file) is not None
-
-
 def _fills(file, buffer, offset):
     try:
         return files.preadv(file.fd, (buffer,), offset) == len(buffer)
@@ -72,8 +68,8 @@ def write_cached(file, data, offset, path_cache=None):
     return _named(file, offset + len(data)) is not None and write_pieces(file.fd, data, offset, 0) == len(data)
 
 
-def read_parts(parts, buffer, waits):
-    return (waits or files.is_cached()) and all(
+def read_parts(parts, buffer):
+    return all(
         _named(file) is not None and _fills(file, memoryview(buffer)[begin:end], offset)
         for file, offset, begin, end in parts
     )
@@ -90,7 +86,7 @@ def write_pieces(number, data, offset, piece):
         return 0
 
 
-OPEN_FILES = (identify, is_named, read_cached, write_cached, read_parts, write_parts, write_pieces)
+OPEN_FILES = (identify, read_cached, write_cached, read_parts, write_parts, write_pieces)
 
 
 # ---- core/native/ring.c
@@ -101,15 +97,16 @@ READ_S_MAX = 0.0005
 
 class _Ring:
     def __init__(self):
-        self.completions = []
+        self.queued, self.completions = [], []
+        self.is_stopped, self.submitter = False, Waiters()
         self.readable, self.writable = sockets.socketpair()
 
-    def read(self, number, buffer, offset, tag):
+    def read(self, number, buffer, offset, tag, is_named):
         """Each read has its own thread, so they end in any order, and a disk that hangs stops nothing else."""
         if not files.is_cached():
             sleep(kernel.random.uniform(0, READ_S_MAX))
         try:
-            result = files.preadv(number, (buffer,), offset)
+            result = files.preadv(number, (buffer,), offset) if is_named else -errno.EBADF
         except OSError as error:
             result = -error.errno
         self.completions.append((tag, result))
@@ -124,9 +121,20 @@ def create(entries):
 
 
 def start_reads(ring, reads):
-    for read in reads:
-        kernel.current.process.spawn(ring.read, *read)
+    ring.queued += reads
+    ring.submitter.wake_all()
     return len(reads)
+
+
+def submit(ring):
+    while ring.submitter.wait_for(lambda: ring.queued or ring.is_stopped) and not ring.is_stopped:
+        *read, file = ring.queued.pop(0)
+        kernel.current.process.spawn(ring.read, *read, file is None or _named(file) is not None)
+
+
+def stop(ring):
+    ring.is_stopped = True
+    ring.submitter.wake_all()
 
 
 def reap(ring):
@@ -135,4 +143,4 @@ def reap(ring):
     return completions
 
 
-RING = (create, start_reads, reap)
+RING = (create, start_reads, submit, stop, reap)

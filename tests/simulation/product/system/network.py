@@ -64,6 +64,7 @@ class Endpoint:
         self.connecting = self.finished = self.closed = self.broken = False
         self.error = 0
         self.heard_s = kernel.now
+        self.used_s = kernel.now  # when data last left or came
         self.poller, self.waiters = None, Waiters()
         self._outgoing = deque()
         self._arrives_s = 0.0
@@ -117,6 +118,7 @@ class Endpoint:
     # ---- sending
 
     def transmit(self, data):
+        self.used_s = kernel.now
         if data is not FIN and len(data) > 1 and kernel.random.random() < network.splits:
             at = kernel.random.randrange(1, len(data))
             self._enqueue(data[:at])
@@ -147,6 +149,7 @@ class Endpoint:
                     peer.finished = True
                 elif not peer.broken:
                     peer.received += data
+                    peer.used_s = kernel.now
             peer.heard_s = kernel.now
             peer.notify()
         if back:

@@ -1,6 +1,7 @@
 """``socket.socket`` on the simulated network. Addresses are IPv4 literals, and nothing connects to a Unix socket."""
 
 import errno
+import io
 import select
 import socket
 import struct
@@ -11,8 +12,8 @@ from .network import FIN, LOOPBACK, PROBES, Endpoint, network
 from .storage import Inode, error
 
 SHARED_PORT = (socket.SOL_SOCKET, socket.SO_REUSEPORT)
-TCP_ESTABLISHED, TCP_CLOSE = 1, 7
-_TCP_INFO = struct.Struct("=B51xII")  # the state, and the milliseconds since the last data and acknowledgement
+TCP_ESTABLISHED, TCP_CLOSE, TCP_CLOSE_WAIT = 1, 7, 8
+_TCP_INFO = struct.Struct("=B43xI4xII")  # the state, and milliseconds since data left, data came, and a packet came
 
 
 class Socket:
@@ -65,7 +66,9 @@ class Socket:
             return code
         if (level, option) == (socket.IPPROTO_TCP, socket.TCP_INFO):
             silent_ms = int(1000 * (kernel.now - endpoint.heard_s))
-            return _TCP_INFO.pack(TCP_CLOSE if endpoint.broken else TCP_ESTABLISHED, silent_ms, silent_ms)
+            idle_ms = int(1000 * (kernel.now - endpoint.used_s))
+            state = TCP_CLOSE if endpoint.broken else TCP_CLOSE_WAIT if endpoint.finished else TCP_ESTABLISHED
+            return _TCP_INFO.pack(state, idle_ms, max(idle_ms, silent_ms), silent_ms)
         return bytes(length) if length else endpoint.options.get((level, option), 0)
 
     def _wait_for(self, events):
@@ -152,10 +155,24 @@ class Socket:
         del received[:length]
         return data
 
+    def makefile(self, mode):
+        assert mode == "rb", f"the mode {mode} is not simulated"
+        return io.BufferedReader(_Reader(self))
+
     def recv_into(self, buffer, length=0, flags=0):
         data = self.recv(length or len(buffer))
         buffer[: len(data)] = data
         return len(data)
+
+
+class _Reader(io.RawIOBase):
+    """It does not keep its socket open."""
+
+    def __init__(self, sock):
+        self.readinto = sock.recv_into
+
+    def readable(self):
+        return True
 
 
 def ready(endpoint, wanted):
