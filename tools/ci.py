@@ -1,8 +1,8 @@
 """Runs the tox environments with the label ``ci``, which follow ``./check`` in CI.
 
-An environment without ``touched_by`` always runs. One with it, a platform or a package, runs unless .ci/passed has the
-digest of its definition and of those paths. The digest depends on content alone, so it survives a rebase and a shallow
-clone. No environment is left out for lack of time.
+An environment without ``touched_by`` always runs. One with it, a backend, a platform or a package, runs unless
+.ci/passed has the digest of its definition and of those paths. The digest depends on content alone, so it survives a
+rebase and a shallow clone. No environment is left out for lack of time.
 """
 
 from __future__ import annotations
@@ -50,9 +50,7 @@ def digest(section: Mapping[str, str]) -> str | None:
 def main() -> int:
     """Returns 1 if an environment failed."""
     parser = argparse.ArgumentParser(prog="python -m tools.ci", description=__doc__)
-    parser.add_argument(
-        "--record", action="store_true", help=f"run only the touched platforms and packages, and update {PASSED}"
-    )
+    parser.add_argument("--record", action="store_true", help=f"run only the touched environments, and update {PASSED}")
     record, file = parser.parse_args().record, venv.CHECKOUT / PASSED
     venv.prepare_process()
     passed = dict(line.split() for line in file.read_text().splitlines()) if file.exists() else {}

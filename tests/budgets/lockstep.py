@@ -25,10 +25,10 @@ HANG_S = 120.0
 PATIENT_ROUNDS = 40  # without work and without a reply, after which the timers fire
 ROUNDS_MAX = 1000  # a request needs about ten
 
-# How often a process waits, reads the clock or gets memory depends on the machine and on the C library.
+# How often a process waits, reads the clock, gets memory or changes its core depends on the machine and its libc.
 UNCOUNTED = (
     "epoll_wait epoll_pwait epoll_pwait2 futex sched_yield restart_syscall clock_gettime gettimeofday getpid "
-    "brk mmap munmap mremap mprotect madvise"
+    "brk mmap munmap mremap mprotect madvise sched_setaffinity"
 )
 # How many pages SQLite reads and writes depends on its version and on the shape of its trees. Its other calls count.
 SQLITE_PAGES = re.compile(r"p(read|write)64 .*\.db(-wal)?")

@@ -43,7 +43,7 @@ real_time = time.monotonic
 
 BACKGROUND_S = 0.02
 NEVER_S = 10.0
-BACKGROUND_THREADS = ("sheepdog-raft", "sheepdog-probe")
+BACKGROUND_THREADS = ("sheepdog-raft", "sheepdog-memory", "sheepdog-probe")
 IDLE_TURNS = 3  # of the loop without a call, after which it has nothing left to do
 PR_SET_PTRACER = 0x59616D61
 

@@ -7,6 +7,8 @@ before it. ``replay_client.EXCLUDED`` lists the few fields that are not compared
 
 from __future__ import annotations
 
+import os
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +20,7 @@ from sheepdog.client import admin
 from sheepdog.model.node import Node
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 from sheepdog.testing.vectors import find_vectors, session_index, vectors_path
+from sheepdog.toolkit.filestore.disk import WEIGHT_ATTRIBUTE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import pack_names, pack_paths
 from sheepdog.wire.results import Result
@@ -140,6 +143,11 @@ class Replay:
             one.directory = base / f"n{index}"
         if name == "3v":
             sheep[0].directory = base / "n0,n0d1"  # a disk of its own besides the directory of the node
+        if name == "3n":  # equal nodes, although other tests change the free space between their starts
+            weight = shutil.disk_usage(base).free.to_bytes(8, "little")
+            for one in sheep:
+                (one.directory / "obj").mkdir(parents=True)
+                os.setxattr(one.directory / "obj", WEIGHT_ATTRIBUTE, weight)
         self.cluster.start()
         self._player = Player(
             World([RECORDED_PORT + index for index in range(3)], RECORDED_PATHS),

@@ -75,6 +75,7 @@ class Hosts:
         self.disks: dict[int, list[LoopDisk]] = {}  # the data disks of the hosts that have any
         self._mounted = ExitStack()
         self.token = ""
+        self._trouble = ""  # what ``healthy`` has last found
         self._children: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Hosts:
@@ -201,9 +202,16 @@ class Hosts:
         address = f"{self.network.host(host)}:{DATA_PORT}"
         try:
             with self.network.beside(host), Connection(address, connect=_connect) as connection:
-                return not self.programs and Client(connection.request).health().state != "healthy"
+                if self.programs:
+                    return False
+                problems = Client(connection.request).health().problems
         except (SheepdogError, OSError) as error:
             return isinstance(error, TransportError)
+        trouble = "; ".join(one.text for one in problems if one.severity)
+        if trouble != self._trouble:
+            self._trouble = trouble
+            say(f"  host {host} reports: {trouble[:300] or 'no problem'}")
+        return bool(trouble)
 
     def wait_healthy(self, members: int = 0, *, asked: int = 0) -> None:
         wait_for(lambda: self.healthy(members, asked=asked), "a healthy cluster")

@@ -30,9 +30,9 @@ LACKS = "stores nothing, because it has lost disks"
 class Volume:
     """Knows what the first block of each object must hold."""
 
-    def __init__(self, hosts: Hosts, name: str = "vm") -> None:
+    def __init__(self, hosts: Hosts, name: str = "vm", *options: str) -> None:
         self.hosts, self.name, self.blocks = hosts, name, dict[int, bytes]()
-        hosts.must(0, "dog", "vdi", "create", name, str(SIZE))
+        hosts.must(0, "dog", "vdi", "create", *options, name, str(SIZE))
         with self.guest(0) as guest:
             self.write(guest)
 
@@ -204,7 +204,7 @@ def test_a_late_disk_of_a_node_that_may_lack_writes(three: Hosts) -> None:
 
     disk.mend()
 
-    wait_for(lambda: "is back, and is filled again" in log_of(hosts, 1), "the disk's return")
+    wait_for(lambda: f"the disk {disk.place} is back" in log_of(hosts, 1), "the disk's return")
     volume.check(1)
 
 
@@ -254,7 +254,7 @@ def test_a_single_host(tmp_path: Path) -> None:
         volume.check(0)
 
         hosts.must(0, "dog", "node", "drain", hosts.network.host(0), "--disk", str(two.place))
-        refused = hosts.run(0, "dog", "node", "md", "unplug", "-f", str(one.place))
+        refused = hosts.run(0, "dog", "node", "md", "unplug", "-f", "--lose-data", str(one.place))
         assert refused.returncode and "is the last disk of this node" in refused.stderr
         with volume.guest(0) as guest:
             one.fail()
@@ -265,6 +265,26 @@ def test_a_single_host(tmp_path: Path) -> None:
                 writing.result()
         volume.check(0)
         assert "Traceback" not in log_of(hosts, 0)
+
+
+def test_attributes_on_an_absent_disk(tmp_path: Path) -> None:
+    """No other host has them, and they must not pass for deleted ones."""
+    with empty_hosts(1, tmp_path) as hosts:
+        _, disk = hosts.new_disk(0), hosts.new_disk(0)
+        hosts.set_up("1")
+        volume, keys = Volume(hosts), [f"{number}" * 3 for number in range(12)]
+        for key in keys:
+            hosts.must(0, "dog", "vdi", "setattr", "vm", key, "value")
+        disk.unmount()
+        wait_for(lambda: "its disks again" in log_of(hosts, 0), "the node to continue with one disk")
+        hosts.wait_health(f"disk {disk.place} was removed", asked=0)
+
+        errors = {hosts.run(0, "dog", "vdi", "getattr", "vm", key).stderr for key in keys} - {""}
+        assert errors and all(f"the data may be on the disk {disk.place}" in error for error in errors)
+
+        disk.mend()
+        volume.check(0)
+        assert hosts.must(0, "dog", "vdi", "getattr", "vm", keys[0]) == "value"
 
 
 def test_beside_release_1_4(tmp_path: Path) -> None:

@@ -117,7 +117,7 @@ def base_of(hosts: Hosts) -> Path:
 
 
 def test_dead_late_and_pulled_disk(hosts: Hosts, machine: LinuxGuest) -> None:
-    """The service serves its guest without the disk, and uses the disk again without a command."""
+    """The service serves its guest without the disk, and mounts it again without a command, but only while it runs."""
     address, disk = hosts.network.host(MACHINE), hosts.disks[MACHINE][0].image
     returns = f"$(grep -c 'uses its disks again' {base_of(hosts)}/sheep.log)"
     install(hosts, machine)
@@ -151,6 +151,19 @@ def test_dead_late_and_pulled_disk(hosts: Hosts, machine: LinuxGuest) -> None:
     guest.does("read -P 2 0 64k")
     hosts.must(0, "dog", "vdi", "check", "--dry-run", "vm")
     assert machine.run("systemctl show --value -p NRestarts sheepdog").strip() == "0"
+
+    say("the disk of the stopped service is checked, and comes back")
+    place, settle = hosts.disks[MACHINE][0].place, "udevadm settle; ! systemctl list-jobs | grep -q sheepdog-disk"
+    device = machine.run("echo /dev/disk/by-uuid/$(grep -o '^UUID=[^ ]*' /etc/fstab | cut -d= -f2)").strip()
+    machine.run(f"systemctl stop sheepdog; umount {place}; e2fsck -f -p {device} || [ $? = 1 ]")
+    machine.until(settle)
+    assert machine.attempt(f"findmnt {place}")[0]
+    machine.pull_disk()
+    machine.until(f"[ ! -e {device} ]")
+    machine.plug_disk(disk)
+    machine.until(f"[ -e {device} ]")
+    machine.until(settle)
+    assert machine.attempt(f"findmnt {place}")[0]
 
 
 def test_a_mounted_disk_grows(machine: LinuxGuest, tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from .upgrades import guests, install_release, restart_with
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
-@pytest.mark.parametrize("release", ["1.3.0", "1.4.0"])
+@pytest.mark.parametrize("release", ["1.3.0", "1.4.0", "1.5.0"])
 def test_hosts_crash_during_an_upgrade(tmp_path: Path, release: str) -> None:
     """A new host catches up from old ones, an old one from both, and then all crash with writes under way."""
     old = install_release(release, tmp_path / "released")

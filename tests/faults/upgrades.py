@@ -21,7 +21,7 @@ from sheepdog.testing.processes.services import missing_service
 from .hosts import WAIT_S, Hosts
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411", "1.4.0": "30560078"}
+COMMITS = {"1.1.0": "e60f7d8", "1.2": "70bbe5d0", "1.3.0": "adf09411", "1.4.0": "30560078", "1.5.0": "e191e71a"}
 # Release 1.1.0 needs these calls, which conda-forge's builds of Python lack. It copes with a system that refuses two.
 _MISSING_CALLS = """
 import errno, os

@@ -174,10 +174,11 @@ def disks_change_during_recovery(scene: Scene) -> None:
         cluster.wait_members()
         cluster.dog("node", "md", "plug", ",".join(extra), input=b"yes\n", node=0)
         scene.busy()
-        cluster.dog("node", "md", "unplug", extra[0], input=b"yes\n", node=0)
+        # With one copy to spare, the cluster needs either this disk or the dead node, which returns.
+        cluster.dog("node", "md", "unplug", "--lose-data", extra[0], input=b"yes\n", node=0)
         scene.come_back(3)
         scene.busy()
-    cluster.dog("node", "md", "unplug", extra[1], input=b"yes\n", node=0)
+    cluster.dog("node", "md", "unplug", "--lose-data", extra[1], input=b"yes\n", node=0)
     for path in extra:
         shutil.rmtree(path, ignore_errors=True)
 

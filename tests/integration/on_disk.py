@@ -16,6 +16,7 @@ from pathlib import Path
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result
+from sheepdog_store_packs import checksums
 from sheepdog_store_packs.testing import PackedShard
 
 Key = tuple[int, int]  # the oid, and the number of the shard or -1
@@ -114,6 +115,16 @@ class Shard:
             name = f"{self.key[0]:016x}".translate(_CHECKSUM_DIGITS)  # from before a conversion
             for path in self.cluster.sheep[self.node].directory.glob(f"sums/*/{name}*"):
                 path.unlink()
+
+    def forge(self, data: bytes, at: int) -> None:
+        """As ``edit``, within one block. In packs it gets a matching checksum, so that no read has it compared."""
+        if not isinstance(self._place, PackedShard):
+            return self.edit(data, at)
+        self.overwrite(data, at)
+        layout, begin = self._place.layout, at - at % 4096
+        address, block = layout.slots[layout.layers[at >> 12]] + begin, self.read_bytes()[begin:][:4096]
+        with open(checksums.side_path(str(self._place.directory), address >> 32), "r+b") as file:
+            os.pwrite(file.fileno(), checksums.checksums_of(memoryview(block)), checksums.position_of(address))
 
     def cut_short(self, length: int) -> None:
         """The bytes from ``length`` on are lost: a file ends there, and a pack has zeros."""

@@ -274,7 +274,8 @@ class Soak:
         self._wound()
         node = self.random.choice(chosen)
         path = self.disks[node].pop(self.random.randrange(len(self.disks[node])))
-        self.cluster.dog("node", "md", "unplug", path, input=b"yes\n", node=node)
+        # The count of wounds knows better than the node, whose count of losses is an upper bound.
+        self.cluster.dog("node", "md", "unplug", "--lose-data", path, input=b"yes\n", node=node)
         shutil.rmtree(path)
         return f"unplug {path.rpartition('/')[2]}"
 

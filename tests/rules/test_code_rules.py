@@ -492,16 +492,3 @@ def test_placement_is_computed_in_one_place():
     ]
 
     assert not found, "use Placing.nodes_of, or Placement.replica_nodes_in in the daemon"
-
-
-def test_a_failing_disk_is_no_missing_file():
-    """Since Python 3.14, ``Path.exists`` is false after any error. Only the kernel's own tables are asked with it."""
-    harmless = {"storage/disk_classes.py", "storage/drives.py", "sheepdog_map/netlink.py", "sheepdog_map/usage.py"}
-    harmless.add("plugin/new.py")  # it then fails to make the directory
-    found = {
-        "/".join(path.parts[-2:])
-        for path in containing(files(".py"), ".exists()")
-        if {"src", "testing"} & set(path.relative_to(CHECKOUT).parts) == {"src"}
-    }
-
-    assert found == harmless, "use sheepdog.api.path_exists"

@@ -118,7 +118,7 @@ def test_named_paths_exist():
     assert [one for one in (*tests, *patterns) if not one.startswith("*") and not any(CHECKOUT.glob(one))] == []
 
 
-ALWAYS = ["slow", "extended-share", "conformance", "guest", "seeds", "drivers", "backends"]
+ALWAYS = ["slow", "extended-share", "conformance", "guest", "seeds"]
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def test_ci_runs_everything_without_a_record(run_ci):
 
 
 def test_ci_runs_the_platforms_that_are_touched(run_ci):
-    """The tests of the product run for every change, and a platform's tests until they have passed on its change."""
+    """The default product's tests run for every change, and a platform's until they have passed on its change."""
     chart, changed_cinder = "integrations/csi/deploy/values.yaml", IN_CI["cinder"]["description"]
     assert run_ci({}, "--record") == (0, [name for name in IN_CI if name not in ALWAYS])
 

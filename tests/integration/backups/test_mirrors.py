@@ -4,15 +4,18 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import closing
+from functools import partial
 
 import pytest
 from scenes import MiB, out, pattern, read, read_all, refused, write
 
 from sheepdog.client.orders import change_settings
 from sheepdog.client.states import VolumeStates
+from sheepdog.errors import RequestError
 from sheepdog.model.settings import INCOMPLETE, Change
 from sheepdog.testing.processes.cluster import wait_until
-from sheepdog_mirror.mirrors import copies
+from sheepdog_mirror.mirrors import Mirror, copies, promote
 
 from .test_backups import make, vdis
 
@@ -94,6 +97,29 @@ def test_a_second_site(sites):
     assert sent == MiB
     out(here, "vdi", "mirror", "promote", "a")
     assert read_all(here, "a") == read_all(there, "a")
+
+
+def test_a_state_that_is_out_of_reach(sites, monkeypatch):
+    """A promotion does not fall back to an older state, nor does a run take the base of its changes for deleted."""
+    here, there = sites
+    make(here, "a", "4M", (1, 0, MiB))
+    mirror(here, there, "a")
+    listed = VolumeStates.listed
+
+    def without_snapshots(states):
+        return [state for state in listed(states)[0] if not state.snapshot], ["a"]
+
+    with closing(VolumeStates(here.address())) as source, closing(VolumeStates(there.address())) as target:
+        monkeypatch.setattr(target, "listed", partial(without_snapshots, target))
+        with pytest.raises(RequestError, match="cannot be read at present"):
+            promote(target, "a")
+
+        monkeypatch.undo()
+        monkeypatch.setattr(source, "listed", partial(without_snapshots, source))
+        with pytest.raises(RequestError, match="cannot be read at present"):
+            Mirror(source, target).run(["a"])
+
+    assert mirror(here, there, "a")["sent"] == 0
 
 
 def test_interruptions(sites):

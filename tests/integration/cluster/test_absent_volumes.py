@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import pytest
 from recovery_scenes import MiB, fill, same_everywhere, wait_status
 from scenes import read_all, rows, vid_of_name, write
+from thrift import dog_with_cheap_keys
 
-from sheepdog.model.ids import inode_oid
+from sheepdog.client.remote_volumes import ClusterVolumes
+from sheepdog.errors import ObjectAbsent
+from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -69,9 +74,11 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
     listed = cluster.dog("vdi", "list")
     marked = sorted(line.split()[1] for line in listed.stdout.decode().splitlines() if line.startswith("!"))
     assert marked == away
-    assert (
-        f"{away[0]} (vid={vids[away[0]]:x}) is on nodes that are down: {cluster.address(1)}" in listed.stderr.decode()
-    )
+    assert f"{away[0]} (vid={vids[away[0]]:x}) waits for {cluster.address(1)}" in listed.stderr.decode()
+    with closing(ClusterVolumes(cluster.address(0), user="test")) as mounted:
+        for look in (mounted.list, partial(mounted.find, away[0])):
+            with pytest.raises(ObjectAbsent, match=cluster.address(1)):
+                look()
     assert {row["name"]: row["state"] for row in json.loads(cluster.dog("vdi", "list", "--json").stdout)} == {
         name: "unavailable" if name in away else "available" for name in contents
     }
@@ -88,6 +95,23 @@ def test_a_dead_node(fresh_cluster: Start) -> None:
     cluster.wait_recovered()
     assert b"!" not in cluster.dog("vdi", "list").stdout
     same_everywhere(cluster, contents)
+
+
+def test_an_absent_encryption_header(fresh_cluster: Start, tmp_path: Path) -> None:
+    """The volume does not pass for a plain one, which would grow by too little."""
+    cluster, secret = fresh_cluster(2, redundancy="1"), tmp_path / "secret"
+    cluster.format()
+    secret.write_text("correct horse\n")
+    for name in (f"v{number}" for number in range(99)):
+        dog_with_cheap_keys(cluster, "vdi", "create", "--encrypted", name, "8M", "--passphrase-file", str(secret))
+        vid, nodes = vid_of_name(cluster, name), cluster.census()
+        if (nodes[inode_oid(vid), -1], nodes[data_oid(vid, 0), -1]) == ([0], [1]):
+            break
+    cluster.kill(1)
+    cluster.wait_recovered()
+
+    with closing(ClusterVolumes(cluster.address(0), user="test")) as mounted, pytest.raises(ObjectAbsent):
+        mounted.grow(name, 32 * MiB)
 
 
 @pytest.mark.parametrize("redundancy", ["1", "2"])

@@ -84,7 +84,7 @@ def test_guests_wait(tmp_path):
             threads.submit(late.go, scene.closed),
         ]
         scene.await_guests(scene.kept, scene.closed)
-        assert f"dog node remove --lost {host}" in scene.health()
+        assert f"wait for data on {host}" in scene.health() and "dog node remove" not in scene.health()
         assert other.read(scene.here, 4096) == DATA
         cluster.dog("vdi", "create", "-c", "3", "another", "1M")
         failed = cluster.dog("vdi", "read", scene.kept, str(scene.away), "4096", check=False)

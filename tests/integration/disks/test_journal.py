@@ -239,6 +239,7 @@ def test_torn_record(one):
     write(one, "alpha", 0, pattern(1, 65536))
     # A thin node records the journal's end after each append, so a crash within an append leaves the former end.
     ends = {path: path.read_bytes() for path in one.sheep[0].directory.glob("journal_file.end")}
+    repeated = {path.parent: os.getxattr(path.parent, "user.sheepdog.journal_file.end") for path in ends}
     shard = stored(one, data_oid(vid(one, "alpha"), 0))  # first, because it makes a thin node log all its writes
     write(one, "alpha", 0, pattern(2, 4096))
     one.kill(0)
@@ -248,6 +249,7 @@ def test_torn_record(one):
     os.truncate(journal, end + 50)
     for path, former in ends.items():
         path.write_bytes(former)
+        os.setxattr(path.parent, "user.sheepdog.journal_file.end", repeated[path.parent])
     shard.overwrite(bytes(65536))
 
     one.restart(0)

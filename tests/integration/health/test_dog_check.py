@@ -163,7 +163,7 @@ def test_inode_and_snapshot(cluster: SheepCluster) -> None:
         replicas(cluster, first)[1].edit(b"\0" * 4096, 8192)
         shard = replicas(cluster, second)[2]
         shard.edit(bytes([shard.read_bytes()[500_000] ^ 1]), 500_000)
-        replicas(cluster, inode_oid(vid))[0].edit(b"broken", 600)
+        replicas(cluster, inode_oid(vid))[0].forge(b"broken", 600)
 
     rest(cluster, damage)
     done = cluster.dog("vdi", "check", "-s", "old", "kept")
@@ -278,7 +278,7 @@ def test_dry_run(cluster: SheepCluster) -> None:
     def damage() -> None:
         missing.remove()
         differing.edit(b"rot", 4096)
-        broken.edit(b"rot", 600)
+        broken.forge(b"rot", 600)
 
     rest(cluster, damage)
     expected = {

@@ -161,7 +161,9 @@ def test_mounts_go_with_their_disks(hosts):
     assert f"{first} has 7." in hosts.type(1, "dog node md grow")
     assert weight(hosts) > 1.5 * DISK_BYTES and b"md grow" not in hosts.run(1, HEALTHY).stdout
 
-    hosts.run(1, "dog vdi delete web01")
+    hosts.run(1, "dog vdi trash keep 7d && dog vdi delete web01")
+    assert "web01 (in the trash)" in refusal(hosts, "dog node md unplug -f /dev/sdb")
+    hosts.run(1, "dog vdi trash purge --all -f")
     hosts.type(1, "dog node md plug /dev/sdc")
     hosts.type(1, "dog node md unplug /dev/sdb")
     (second,) = mounted(hosts)

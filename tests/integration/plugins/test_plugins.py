@@ -123,7 +123,7 @@ def test_listing_imports_nothing(broken: Site) -> None:
         ),
         (["--frontend", "needy:x"], "frontend plugin 'needy' of acme-needy cannot be imported: the library"),
         (["--frontend", "nosuch"], "try: pip install sheepdog-frontend-nosuch"),
-        (["--transport", "future"], "was written for plugin API 2.0, this is 1.5; install a compatible release"),
+        (["--transport", "future"], "was written for plugin API 2.0, this is 1.6; install a compatible release"),
         (["--store", "empty"], "does not implement sheepdog_object_store; is it marked with sheepdog.api.hookimpl?"),
         (["--nbd", "nonsense"], "nbd: 'nonsense' is not an address"),
     ],
