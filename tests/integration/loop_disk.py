@@ -122,17 +122,19 @@ class LoopDisk:
     @contextlib.contextmanager
     def with_bad_inode(self, name: str) -> Iterator[None]:
         """The inode of that file fails its checksum meanwhile. No process may use the file system at either end."""
-        self.mend()  # the image now has what the journal had
-        found = re.search(r"block (\d+), offset 0x(\w+)", _run("debugfs", "-R", f"imap {name}", str(self.image)))
-        assert found, f"{name} does not exist"
-        at = int(found[1]) * os.statvfs(self.place).f_bsize + int(found[2], 16) + 8  # its time of access
 
         def flip() -> None:
             _run("umount", str(self.place))
+            self.place.rmdir()  # unmounts it in the mount namespaces that other tests have made meanwhile
+            self.place.mkdir()
+            found = re.search(r"block (\d+), offset 0x(\w+)", _run("debugfs", "-R", f"imap {name}", str(self.image)))
+            assert found, f"{name} does not exist"
+            at = int(found[1]) * block_bytes + int(found[2], 16) + 8  # its time of access
             with self.image.open("r+b") as image:
                 os.pwrite(image.fileno(), bytes([os.pread(image.fileno(), 1, at)[0] ^ 1]), at)
             self.mount()
 
+        block_bytes = os.statvfs(self.place).f_bsize
         flip()
         try:
             yield
