@@ -11,9 +11,12 @@ import anyio
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.interfaces import Absences
 from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.objects.replacing import replace_coded
 from sheepdog.daemon.requests.client import LOCK_STANDS, Client
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.errors import SessionLost, SheepdogError
+from sheepdog.model.attribute import ATTRIBUTE_BYTES
+from sheepdog.model.ids import is_attribute
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import error_for
 
@@ -88,7 +91,12 @@ class ObjectAccess:
     ) -> None:
         """Creates the object at full size, with ``data`` at ``offset`` and zeros (or ``cow_oid``'s bytes) elsewhere."""
         create = partial(self._gateway.submit_create, cow_oid=cow_oid, copies=copies, policy=policy, checked=False)
-        await self._change(oid, partial(create, oid, offset, data))
+        change = partial(self._change, oid, partial(create, oid, offset, data))
+        if is_attribute(oid) and not self._gateway.placer.placement(oid, copies, policy).identical:
+            read = partial(self.read, oid, 0, ATTRIBUTE_BYTES)
+            await replace_coded(bytes(offset) + data, read, partial(self.write, oid, 0), change)
+        else:
+            await change()
 
     async def remove(self, oid: int, *, host: str | None = None) -> None:
         """Removes the object from all its nodes."""

@@ -13,9 +13,10 @@ from functools import partial
 from itertools import count
 from typing import Any, Protocol, TypeVar
 
-from sheepdog.contracts.hypervolumes import BLOCKS_MAX
+from sheepdog.contracts.hypervolumes import BLOCK_BYTES, BLOCKS_MAX
 from sheepdog.contracts.services import Buffer, Done, completed
 from sheepdog.daemon.interfaces import Absences
+from sheepdog.daemon.objects.replacing import replace_coded
 from sheepdog.daemon.volume_io.block_device import BlockDevice
 from sheepdog.daemon.volume_io.object_io import ObjectIO, error_of
 from sheepdog.daemon.volume_io.object_requests import Waiting
@@ -156,6 +157,13 @@ class OpenHypervolume:
         return data
 
     async def create(self, block: int, data: Buffer) -> None:
+        create = partial(self._create, block, data)
+        if self._device.policy:
+            await replace_coded(data, partial(self.read, block, 0, BLOCK_BYTES), partial(self.write, block, 0), create)
+        else:
+            await create()
+
+    async def _create(self, block: int, data: Buffer) -> None:
         device, oid = self._device, self._oid(block)
         await self._change(
             lambda done: self._io.submit_create(
