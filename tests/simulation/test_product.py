@@ -83,6 +83,10 @@ CASES = [
         hosts=(DATA_DISK,) * 3, redundancies=("3",), faults=("kill",), sequence="alone",
     ),
     case(
+        "relapse", ["a node uses its disks again"],
+        hosts=(DATA_DISK,) * 3, redundancies=("3",), faults=("kill",), sequence="relapse",
+    ),
+    case(
         "hanging_disk", ["a node leaves for a hanging disk"],
         hosts=TWO, redundancies=("2",), faults=("hanging_disk",),
     ),

@@ -2,10 +2,13 @@
 
 from contextlib import contextmanager
 
+from sheepdog.daemon.cluster import membership
+
 from . import limits
 from .faults import Faults
 from .hosts import RAFT_PORT
 from .plan import IDLE, WITNESS
+from .rules import hooks
 from .system.kernel import kernel, sleep
 from .system.network import network
 
@@ -75,6 +78,28 @@ class Absences(Faults):
         first.restore_power()
         sleep(1)
         self.lost_disk(first)
+        for host in others:
+            host.restore_power()
+
+    def relapse(self):
+        """After an outage, a late disk fails again while its node joins with it. Only a test asks for this."""
+        world, (first, *others) = self.world, self._storing()
+        (path,), returns = self._usable_disks(first), []
+
+        def fail_again(*_, **__):
+            if not returns:
+                returns.append(self._take_disk(first, path, at_once=True))
+
+        world.exposed.add(first.name)
+        self._strike(first, "power cut on all hosts", lambda: self._cut(first, *others))
+        put_back = self._take_disk(first, path, at_once=True)
+        first.restore_power()
+        sleep(1)
+        put_back()
+        hooks.before(membership, "local_states", fail_again)
+        world.until(lambda: returns, f"{first.name} to read its disk")
+        sleep(3)
+        returns[0]()
         for host in others:
             host.restore_power()
 

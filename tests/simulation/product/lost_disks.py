@@ -44,7 +44,7 @@ class LostDisks:
         has_any = host.joined and host.layout != TWO_NODES
         return [path for path in host.data_disks if has_any and (host, path) not in self.world.lost_disks]
 
-    def _take_disk(self, host, path):
+    def _take_disk(self, host, path, *, at_once=False):
         """Returns the function that brings the disk back, or a blank one."""
         world, chance = self.world, self.random
         world.lost_disks.add((host, path))
@@ -79,7 +79,11 @@ class LostDisks:
                 plug_again(world, host, path)
             world.lost_disks.remove((host, path))
 
-        self._strike(host, f"{host.name}:{path} {how}", take_away)
+        if at_once:
+            world.note(f"{host.name}:{path} {how}")
+            take_away()
+        else:
+            self._strike(host, f"{host.name}:{path} {how}", take_away)
         return put_back
 
     def lost_disk(self, host):

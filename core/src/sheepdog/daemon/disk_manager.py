@@ -155,6 +155,7 @@ class DiskManager:
     def _detach(self, failed: Collection[str] = ()) -> None:
         """From this call on, no request reaches a disk, and none waits for one."""
         state, bay, store = self._state, self._bay, self._shards.store
+        joins_with_disks = self._is_ready or not state.lacks_disks
         self._is_ready, self._closed_s = False, self._clock.monotonic()
         self._identity.away = True
         self._attaching.cancel()
@@ -162,6 +163,7 @@ class DiskManager:
             logger.warning("the node runs without its disks, as a gateway and voter")
             state.lacks_disks, self._has_failed = True, False
             self._since_s = self._closed_s
+        if joins_with_disks:
             self._membership.rejoin()
         if bay.stores is not None:
             bay.close(bay.stores, store, failed)

@@ -20,7 +20,7 @@ from anyio.abc import TaskGroup
 from sheepdog.contracts.cluster import ClusterDriver, ClusterSession, Delivered, Event, Joined, Left
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.state import SheepState, always
-from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, SessionLost, StoreDeviceError
+from sheepdog.errors import ClusterUnavailable, ConfigError, JoinRefused, SessionLost
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import NodeId
 
@@ -94,13 +94,7 @@ class SessionOwner(ABC):
                 await able()
             self._rejoins = False
             with anyio.CancelScope() as self._joining:
-                try:
-                    greeting, more = await self._prepare(again=joined)
-                except StoreDeviceError:
-                    if not self.state.lacks_disks:
-                        raise
-                    await anyio.sleep(pause)  # a disk that had just returned has failed, and the node does without
-                    continue
+                greeting, more = await self._prepare(again=joined)
             if self._joining.cancel_called:
                 continue
             since: float | None = None
