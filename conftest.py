@@ -59,15 +59,14 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests marked ``soak`` run only with ``-m soak``, which is what ``./check --soak`` says.
 
-    With ``SHEEPDOG_TEST_SHARES=N``, only one in N files with ``extended`` tests runs them.
+    With ``SHEEPDOG_TEST_SHARES=N``, only one in N ``extended`` tests runs.
     """
     omitted = set()
     if "soak" not in (config.getoption("markexpr") or ""):
         omitted |= {item for item in items if item.get_closest_marker("soak")}
     if shares := os.environ.get("SHEEPDOG_TEST_SHARES"):
-        files = {item: extended.split(item.nodeid)[0] for item in items if item.get_closest_marker("extended")}
-        chosen = extended.share(files.values(), head(), int(shares))
-        omitted |= {item for item, file in files.items() if file not in chosen}
+        tests = {item.nodeid: item for item in items if item.get_closest_marker("extended")}
+        omitted |= {tests[name] for name in tests.keys() - extended.share(tests, head(), int(shares))}
     if omitted:
         config.hook.pytest_deselected(items=[item for item in items if item in omitted])
         items[:] = [item for item in items if item not in omitted]

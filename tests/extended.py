@@ -32,7 +32,7 @@ def is_listed(files, node_id):
     return tests is not None and (not tests or (name in tests and case not in tests[name]))
 
 
-def share(files, commit, shares):
-    """One of so many shares of the files, drawn from the id of a commit. The tests of a file may share a cluster."""
-    drawn = sorted(set(files), key=lambda file: hashlib.sha256(f"{commit} {file}".encode()).digest())
+def share(tests, commit, shares):
+    """One of so many shares of the node ids, drawn from the id of a commit. Shares of whole files would be uneven."""
+    drawn = sorted(tests, key=lambda test: hashlib.sha256(f"{commit} {test}".encode()).digest())
     return set(drawn[::shares])

@@ -80,12 +80,12 @@ def test_the_list_of_extended_tests():
 
 
 def test_commits_share_the_extended_tests():
-    """Each commit gets the same number of files in any order of collection, and some commits cover them all."""
-    files = [f"test_{number}.py" for number in range(120)]
-    drawn = [extended.share(files, f"{commit:040x}", 12) for commit in range(100)]
+    """Each commit gets the same number of tests in any order of collection, and some commits cover them all."""
+    tests = [f"test_one.py::test_{number}" for number in range(120)]
+    drawn = [extended.share(tests, f"{commit:040x}", 12) for commit in range(100)]
 
-    assert set(map(len, drawn)) == {10} and set().union(*drawn) == set(files)
-    assert extended.share(reversed(files), f"{0:040x}", 12) == drawn[0]
+    assert set(map(len, drawn)) == {10} and set().union(*drawn) == set(tests)
+    assert extended.share(reversed(tests), f"{0:040x}", 12) == drawn[0]
 
 
 @pytest.mark.slow
