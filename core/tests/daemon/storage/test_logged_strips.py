@@ -370,7 +370,7 @@ def test_failing_disk_and_log(machine, caplog):
     (result,) = machine.store.log.write_coded([CodedChange(record, 1, ((0, b"c"),))])
     assert isinstance(result, StoreDeviceError)
     machine.medium.disk("/d").broken = False
-    assert not machine.store.log._journal.undo().records, "what failed is not on record"
+    assert not machine.store.log._journal.undo().records[STRIP.oid].whole, "the disk may have a part of it"
 
     for file in machine.log.made._files:
         os.close(file._fd)
@@ -380,6 +380,22 @@ def test_failing_disk_and_log(machine, caplog):
     assert "continuing without a journal" in caplog.text
     machine.medium.lose_power()
     assert machine.get(STRIP)[:10] == b"d" * 10
+
+
+def test_a_failed_change_keeps_the_earlier_ones(machine):
+    """Only the log has the acknowledged change, because the failing disk cannot flush it."""
+    machine.put(STRIP, b"a" * 30)
+    assert machine.change(1, 0, b"b" * 10) is None
+    record = Record(PRIMARY | 2, 5, 9, STRIP, ((10, b"a" * 10),), HOLDERS)
+    machine.medium.break_disk("/d")
+    assert machine.store.log.write_coded([CodedChange(record, 1, ((10, b"c" * 10),))]) != [None]
+    machine.log.made.commit()
+    machine.medium.disk("/d").broken = False
+
+    machine.crash()
+
+    assert machine.get(STRIP) == b"b" * 10 + b"a" * 20
+    assert not machine.store.log.undo_left.records[STRIP.oid].whole
 
 
 def test_from_one_journal_to_the_other(tmp_path):

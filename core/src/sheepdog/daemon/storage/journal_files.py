@@ -400,6 +400,7 @@ class _Replay:
         self._shift = block_size_shift
         self._ec_indexes: dict[int, int] = {}
         self._missing = 0
+        self._doubted: set[tuple[ShardKey, int]] = set()  # the changes that are to be rolled back, with their numbers
         self._sparse = sparse
 
     def run(self, entries: Sequence[JournalEntry], kept: Iterable[tuple[ShardKey, int]] = ()) -> int:
@@ -416,6 +417,8 @@ class _Replay:
             key = self._key(entry)
             if entry.kind is JournalKind.FORGET:
                 begin[key] = position
+            elif entry.kind is JournalKind.DONE and entry.create:
+                self._doubted.add((key, entry.offset))
             if entry.kind in _REPLACED or (entry.kind is JournalKind.STORE and entry.create):
                 exchanges.pop(key, None)  # this entry supersedes the exchange
             elif entry.kind is JournalKind.UNDO:
@@ -496,7 +499,8 @@ class _Replay:
         if entry.kind is JournalKind.REMOVE:
             store.remove(key)
         elif entry.kind is JournalKind.UNDO:
-            for offset, data in CodedChange.unpack(key, entry.data).pieces:
+            change = CodedChange.unpack(key, entry.data)
+            for offset, data in () if (key, change.record.number) in self._doubted else change.pieces:
                 store.write(key, data, offset_bytes=offset, durable=False)
         elif entry.kind is JournalKind.SHARE:
             self._share(key, ShardKey(entry.offset))

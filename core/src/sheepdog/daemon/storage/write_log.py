@@ -256,10 +256,14 @@ class CodedLog:
                         self._checked.write(record.key, old[block], offset_bytes=offset + block.start, durable=False)
 
     def _give_up(self, change: CodedChange) -> None:
-        """Makes sure that a replay applies no part of a change that has failed."""
+        """Makes sure that a replay applies no part of a change that has failed, and loses no earlier one."""
         key = change.record.key
-        with suppress(StoreError):  # the earlier changes will not be replayed either
+        try:
             self._checked.sync([key])
+        except StoreError:
+            if change.staged is None:  # an exchange begins only when the earlier changes are durable
+                self._journal.doubt_change(change.record)
+                return
         self._journal.drop_undo(key)
         self._journal.add(JournalKind.FORGET, key)
         if change.staged is not None:
