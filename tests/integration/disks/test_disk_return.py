@@ -120,10 +120,16 @@ def test_a_rollback_waits_for_the_disk(node, whole):
     assert [node.take_it_back(), node.take_it_back()] == [(OLD, True)] * 2
 
 
-def test_other_rollbacks_do_not_wait(node):
-    """The shard is here, or the change is later than the disk's absence."""
-    record, content = node.change(whole=False)
+def test_a_rollback_of_a_present_shard_does_not_wait(node):
+    """Another disk is absent."""
+    record, _ = node.change(whole=False)
+
     assert not node.steps.defer_rollback(node.store, record, {"another disk": EPOCH})
+
+
+def test_a_later_rollback_does_not_wait(node):
+    """The change is later than the disk's absence."""
+    record, content = node.change(whole=False)
     node.continue_without_the_disk()
 
     assert not node.steps.defer_rollback(node.store, record, {node.disk.id: EPOCH - 1})

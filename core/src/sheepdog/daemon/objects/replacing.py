@@ -17,7 +17,7 @@ async def replace_coded(
     write: Callable[[Buffer], Awaitable[None]],
     create: Callable[[], Awaitable[None]],
 ) -> None:
-    """Makes ``data``, followed by zeros, the content of an object that nobody else changes meanwhile.
+    """Makes ``data``, followed by zeros, the content of an object that no other client changes meanwhile.
 
     A creation has no undo records, so one that misses a node would leave shards of two versions. An object that
     exists is therefore written. Only then is it created again with the same content, if that frees space.
