@@ -146,13 +146,13 @@ class Client:
         except OSError as error:
             assert kernel.now < began_s + STALL_S, f"{where} gets no reply to {requests} for {self.image.export}"
             self.world.log(f"{where} gives up its connection: {error}")
-            for _, changes in pending.values():
-                self._end(changes, acknowledged=False)
-                kernel.marks["a guest gives up a write"] += bool(changes)
             self.world.left_s[self.connection.port] = kernel.now
             if self.process.host is not self.gateway:
                 _vanish(self.process.host)
                 sleep(limits.TAKEOVER_S)
+            for _, changes in pending.values():  # until now, the node may take a silent client for present
+                self._end(changes, acknowledged=False)
+                kernel.marks["a guest gives up a write"] += bool(changes)
             self.disconnect()
             self.gateway = self.random.choice(self.world.members())
         if any(codes.values()):
