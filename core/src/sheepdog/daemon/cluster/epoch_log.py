@@ -18,6 +18,7 @@ from typing import Any
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
 from sheepdog.daemon.cluster.messages import Greeting
 from sheepdog.daemon.interfaces import Backend, PeerCaller
+from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, DiskConfig
@@ -292,6 +293,8 @@ class EpochLog:
                     record = EpochRecord.unpack(bytes(response.body), self._state.mode)
                     if epoch not in self._agreed or self._agreed[epoch] == _ids(record.nodes):
                         return record
+                elif response.result in RETRYABLE:  # it is stopping or joining
+                    silent = node
             except TransportError:
                 silent = node
             except ProtocolError:
