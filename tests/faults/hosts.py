@@ -47,6 +47,17 @@ def empty_hosts(count: int, base: Path) -> Iterator[Hosts]:
         yield hosts
 
 
+@contextmanager
+def three_with_disks(base: Path, *owners: int) -> Iterator[Hosts]:
+    """A cluster with three replicas, and a data disk on each of these hosts. No node may log a traceback."""
+    with empty_hosts(3, base) as hosts:
+        for host in owners:
+            hosts.new_disk(host)
+        hosts.set_up("3")
+        yield hosts
+        assert not [log for host in hosts.all for log in hosts.logs(host) if "Traceback" in log.read_text()]
+
+
 def wait_for(true: Callable[[], bool], what: str) -> None:
     """As ``wait_until``, for a condition that starts a program: the pauses grow, to leave the CPU to the sheep."""
     start = now()

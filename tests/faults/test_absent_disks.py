@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from .hosts import Hosts, empty_hosts, wait_for
+from .hosts import Hosts, three_with_disks, wait_for
 from .test_lost_disks import Volume, log_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -21,12 +21,8 @@ WAITS = "keeping the stale objects"
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     """Hosts 0 and 1 have two data disks each."""
-    with empty_hosts(3, tmp_path) as made:
-        for host in (0, 0, 1, 1):
-            made.new_disk(host)
-        made.set_up("3")
+    with three_with_disks(tmp_path, 0, 0, 1, 1) as made:
         yield made
-        assert not [log for host in made.all for log in made.logs(host) if "Traceback" in log.read_text()]
 
 
 def restart(hosts: Hosts, *numbers: int) -> None:

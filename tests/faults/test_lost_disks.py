@@ -16,7 +16,7 @@ from sheepdog.client.nbd import NbdClient
 from sheepdog.daemon.storage.identity_files import read_identity
 from sheepdog.errors import SheepdogError
 
-from .hosts import Hosts, empty_hosts, wait_for
+from .hosts import Hosts, empty_hosts, three_with_disks, wait_for
 from .upgrades import install_release, restart_with
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -60,12 +60,8 @@ class Volume:
 @pytest.fixture
 def three(tmp_path: Path) -> Iterator[Hosts]:
     """Host 1 has two data disks, and the others have one."""
-    with empty_hosts(3, tmp_path) as hosts:
-        for host in (0, 1, 1, 2):
-            hosts.new_disk(host)
-        hosts.set_up("3")
+    with three_with_disks(tmp_path, 0, 1, 1, 2) as hosts:
         yield hosts
-        assert not [log for host in hosts.all for log in hosts.logs(host) if "Traceback" in log.read_text()]
 
 
 def log_of(hosts: Hosts, host: int) -> str:

@@ -33,11 +33,7 @@ class Absences(Faults):
         def leave():
             return self._cut(host) if how == "power_cut" else [getattr(node, how)() for node in host.nodes]
 
-        if at_once:
-            world.note(f"{how} {host.name}")
-            leave()
-        else:
-            self._strike(host, f"{how} {host.name}", leave)
+        self._strike(host, f"{how} {host.name}", leave, at_once=at_once)
 
         def come_back():
             world.until(lambda: all(node.process is None for node in host.nodes), f"{host.name} to stop")

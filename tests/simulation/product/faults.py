@@ -50,8 +50,12 @@ class Faults(DiskErrors, LostDisks):
         sleep(self.random.choice(DURATIONS_S) * self.random.uniform(0.7, 1.3))
         self.world.burst(3)
 
-    def _strike(self, host, what, action):
-        """Calls the action while the guests are busy, mostly between two system calls of the host."""
+    def _strike(self, host, what, action, *, at_once=False):
+        """Calls the action at once, or while the guests are busy, mostly between two system calls of the host."""
+        if at_once:
+            self.world.note(what)
+            action()
+            return
         done, waiters = [], Waiters()
 
         def once():

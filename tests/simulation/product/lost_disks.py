@@ -79,11 +79,7 @@ class LostDisks:
                 plug_again(world, host, path)
             world.lost_disks.remove((host, path))
 
-        if at_once:
-            world.note(f"{host.name}:{path} {how}")
-            take_away()
-        else:
-            self._strike(host, f"{host.name}:{path} {how}", take_away)
+        self._strike(host, f"{host.name}:{path} {how}", take_away, at_once=at_once)
         return put_back
 
     def lost_disk(self, host):
