@@ -98,7 +98,6 @@ nav:
       - Wire protocol: reference/wire-protocol.md
       - Data model and placement: reference/data-model.md
       - On-disk formats: reference/on-disk.md
-      - Earlier releases: reference/earlier-releases.md
       - Backup repository format: reference/backup-format.md
       - Plugin hooks, helpers and kits: reference/plugins.md
       - Module API: reference/modules.md

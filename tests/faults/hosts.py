@@ -136,11 +136,15 @@ class Hosts:
     def join(self, host: int) -> None:
         self._set_up(host, "join", *["--witness"] * (host == self.witness), self.token)
 
-    def _set_up(self, host: int, *words: str) -> str:
+    def setup_options(self, host: int) -> list[str]:
+        """Those of ``sheep init`` and ``sheep join`` on that host."""
         self.config(host).parent.mkdir(parents=True)
         place = ("--address", self.network.host(host), "--directory", str(self._directory(host) / "data"))
         disks = [word for disk in self.disks.get(host, ()) for word in ("--disk", str(disk.place))]
-        output = self.must(host, "sheep", *words, "--yes", "--no-service", *place, *disks)
+        return ["--yes", "--no-service", *place, *disks]
+
+    def _set_up(self, host: int, *words: str) -> str:
+        output = self.must(host, "sheep", *words, *self.setup_options(host))
         self.pids[host] = self.network.pids(host)[0]
         return output
 

@@ -17,7 +17,7 @@ from sheepdog.model.ids import data_oid
 from sheepdog_store_packs.testing import packed_shards
 
 from .hosts import Hosts, empty_hosts
-from .upgrades import guests, install_release, restart_with, upgrade
+from .upgrades import guests, install_release, restart_with, upgrade_stopped
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -48,12 +48,9 @@ def dog(hosts: Hosts, *words: str) -> str:
 
 
 def test_life(hosts: Hosts) -> None:
-    """No guest sees an error or a wrong byte, and the disks always hold enough to survive the loss of two hosts.
-
-    The upgrade from 1.1.0 comes first, because the later steps need its features.
-    """
+    """No guest sees an error or a wrong byte, and the disks always hold enough to survive the loss of two hosts."""
+    upgrade_stopped(hosts, range(3))
     with guests(hosts, {1: "web", 2: "archive"}):
-        upgrade(hosts, range(3))
         dog(hosts, "cluster", "thin", "convert", "-f")
         with redundancy_watched(hosts):
             for host in (3, 4):

@@ -17,7 +17,6 @@ from sheepdog.daemon.storage.identity_files import read_identity
 from sheepdog.errors import SheepdogError
 
 from .hosts import Hosts, empty_hosts, three_with_disks, wait_for
-from .upgrades import install_release, restart_with
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -281,37 +280,6 @@ def test_attributes_on_an_absent_disk(tmp_path: Path) -> None:
         disk.mend()
         volume.check(0)
         assert hosts.must(0, "dog", "vdi", "getattr", "vm", keys[0]) == "value"
-
-
-def test_beside_release_1_4(tmp_path: Path) -> None:
-    """A host of release 1.4 outlives its disk once it is upgraded, also after an outage of the mixed cluster."""
-    old = install_release("1.4.0", tmp_path / "release")
-    with empty_hosts(3, tmp_path) as hosts:
-        hosts.programs = dict.fromkeys(hosts.all, old)
-        disk = hosts.new_disk(1)
-        hosts.set_up("3")
-        volume = Volume(hosts)
-        restart_with(hosts, 1)
-        with volume.guest(1) as guest:
-            disk.fail()
-            volume.write(guest)
-        hosts.stop(*hosts.all)
-        for host in hosts.all:
-            hosts.start(host)
-        hosts.wait_health(LACKS, asked=1)
-        disk.mend()
-        volume.check(0)
-
-        hosts.stop(*hosts.all)
-        disk.unmount()
-        before = len(log_of(hosts, 0))
-        for host in hosts.all:
-            hosts.start(host)
-        wait_for(lambda: "are recovered" in log_of(hosts, 0)[before:], "an epoch without the disk")
-        with volume.guest(0) as guest:
-            volume.write(guest)
-        disk.mount()
-        volume.check(1)
 
 
 def test_lack_of_memory(three: Hosts) -> None:

@@ -1,4 +1,4 @@
-"""A rolling upgrade from the last releases loses nothing, although hosts crash while the releases are mixed."""
+"""A rolling upgrade from the last release loses nothing, although hosts crash while the releases are mixed."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ from .upgrades import guests, install_release, restart_with
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
-@pytest.mark.parametrize("release", ["1.3.0", "1.4.0", "1.5.0"])
-def test_hosts_crash_during_an_upgrade(tmp_path: Path, release: str) -> None:
+def test_hosts_crash_during_an_upgrade(tmp_path: Path) -> None:
     """A new host catches up from old ones, an old one from both, and then all crash with writes under way."""
-    old = install_release(release, tmp_path / "released")
+    old = install_release("1.5.0", tmp_path / "released")
     with empty_hosts(3, tmp_path) as hosts:
         hosts.programs = dict.fromkeys(hosts.all, old)
         hosts.set_up("3")

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import sysconfig
 import tomllib
 import venv
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -40,18 +39,6 @@ for name, value in {"memfd_create": memfd_create, "copy_file_range": refuse}.ite
     vars(os).setdefault(name, value)
 if not hasattr(os, "RWF_NOWAIT"):
     vars(os).update(RWF_NOWAIT=8, preadv=preadv)
-"""
-_PAUSED_IMPORT = """
-import runpy, sys
-from pathlib import Path
-from sheepdog_store_packs import verifying
-
-def last_step(importer, step=verifying.Importer.step):
-    verifying.Importer.is_due = False
-    step(importer)
-
-verifying.IMPORTED_AT_ONCE, verifying.Importer.step = 8, last_step
-runpy.run_path(str(Path(sys.executable).with_name("sheep")), run_name="__main__")
 """
 
 
@@ -109,15 +96,6 @@ def _install(pyproject: Path, packages: Path, programs: Path) -> None:
         (programs / program).chmod(0o755)
 
 
-def with_paused_import(place: Path) -> Path:
-    """The programs of the checkout, with a sheep whose background import of checksums stops after a few shards."""
-    place.mkdir()
-    (place / "dog").symlink_to(Path(sys.executable).with_name("dog"))
-    (place / "sheep").write_text(f"#!{sys.executable}\n{_PAUSED_IMPORT}")
-    (place / "sheep").chmod(0o755)
-    return place
-
-
 def restart_with(hosts: Hosts, host: int, programs: Path | None = None, *, members: int = 0) -> None:
     """The host runs those programs, by default the checkout's, and the cluster is healthy again.
 
@@ -130,12 +108,15 @@ def restart_with(hosts: Hosts, host: int, programs: Path | None = None, *, membe
     hosts.wait_healthy(members, asked=host)
 
 
-def upgrade(hosts: Hosts, members: Iterable[int]) -> None:
-    """Restarts the members one by one with the programs of the checkout, and finishes the upgrade."""
-    members = list(members)
+def upgrade_stopped(hosts: Hosts, members: Sequence[int], programs: Path | None = None) -> None:
+    """Shuts the cluster down, and starts its members with those programs, by default the checkout's."""
+    hosts.must(members[0], "dog", "cluster", "shutdown")
     for host in members:
-        restart_with(hosts, host, members=len(members))
-    assert "The upgrade is finished." in hosts.must(members[0], "dog", "cluster", "finish-upgrade", "-f")
+        hosts.wait_exit(host)
+    hosts.programs = {} if programs is None else dict.fromkeys(members, programs)
+    for host in members:
+        hosts.start(host)
+    hosts.wait_healthy(len(members), asked=members[0])
 
 
 class NbdLink:

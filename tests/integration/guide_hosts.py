@@ -132,6 +132,11 @@ class Hosts:
         self._pulled |= {(host, name) for name in without}
         self._boot(host)
 
+    def upgrade_stopped(self):
+        """Follows the upgrade guide for a release before 1.5."""
+        before = {"/opt/sheepdog/bin/pip": lambda: [self.upgrade(host) for host in self.running]}
+        self.follow(blocks("upgrade.md", "## From an older release")[0], before=before)
+
     def upgrade(self, host):
         """Does what ``pip install .`` in the checkout would."""
         _choose_release(self.base / str(host), None)

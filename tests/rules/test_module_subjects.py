@@ -32,10 +32,10 @@ KEEP_RELEASED_NAMES = {
     "client/backups.py": "schedules",  # the client library leaves a schedule out of a copy
     "client/filling.py": "schedules",  # the client library gives a restored volume its schedule
 }
-READ_RELEASE_1_2 = {
-    "daemon/compat/release_1_2/merged_settings.py": "trash",  # that release has the kept settings in a table
+CONVERT_OLD_FILES = {
+    "daemon/compat/migrations/settings_files.py": "trash",  # the file ``settings`` has the kept settings in a table
 }
-# Each member computes these rows itself when it applies a broadcast, and release 1.3 does so without a module. If the
+# Each member computes these rows itself when it applies a broadcast, and release 1.5 does so without a module. If the
 # rules were in a module, a member that lacks it would store other rows, and could bring them back after an outage.
 APPLY_BROADCASTS = {
     "daemon/metadata/rows.py": "trash",  # the settings of a volume in the trash outlast its name
@@ -56,7 +56,6 @@ IMPORT_FORMATS = {
     "management/scheme_switch.py": "Pass replicas_between",
     "recovery/transfer/staging.py": "Pass",
     # See above.
-    "compat/release_1_2/merged_settings.py": "setting_key",
     "metadata/settings.py": "is_selector",
 }
 
@@ -86,7 +85,7 @@ def test_core_names_only_the_listed_subjects():
         if (modules := modules_named(path.read_text(encoding="utf-8")))
     }
 
-    assert found == KEEP_RELEASED_NAMES | READ_RELEASE_1_2 | APPLY_BROADCASTS
+    assert found == KEEP_RELEASED_NAMES | CONVERT_OLD_FILES | APPLY_BROADCASTS
 
 
 def formats_imported(source):

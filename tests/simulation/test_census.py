@@ -8,8 +8,6 @@ import trio
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.census import counting, inventory
 from sheepdog.daemon.census.members import Members
-from sheepdog.daemon.census.service import Censuses
-from sheepdog.errors import InvalidParameters
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, VMSTATE_OBJECTS_MAX
@@ -257,28 +255,6 @@ def test_drain_goes_by_the_objects():
         await manager.wait(await manager.flatten_volume("clone"))
         await manager.drain_host(simulation.nodes[4].host)
         assert await read(simulation, "clone", 0, len(DATA)) == DATA
-
-    run(scenario)
-
-
-@pytest.mark.slow
-def test_old_member(monkeypatch):
-    """Without a count the cluster is still healthy, and a drain still minds the objects of deleted volumes."""
-    serve = Censuses.serve
-
-    async def refuse(censuses, request):
-        if censuses._state.me.zone == 3:
-            raise InvalidParameters("unknown opcode")
-        return await serve(censuses, request)
-
-    monkeypatch.setattr(Censuses, "serve", refuse)
-
-    async def scenario(simulation):
-        manager = await moved_template(simulation)
-        health = await manager.health()
-        assert (health.state, health.objects, (await manager.census()).state) == ("healthy", None, "unsupported")
-        with pytest.raises(Unsafe, match="need 5 zones"):
-            await manager.drain_host(simulation.nodes[4].host)
 
     run(scenario)
 

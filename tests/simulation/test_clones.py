@@ -125,8 +125,6 @@ def test_generations_and_clones_of_clones(monkeypatch):
         await disk.touch(range(1, 4))
         sources = list(disk.device.owners)
         await disk.clone("disk", "grandchild")
-        for node in simulation.nodes:
-            node.storedir.read_known_volumes = lambda: b""
         monkeypatch.setattr(VidRows, "resume", lambda _: None)
         await restart_all(simulation, disk.random)
         disk.guest = await Guest.open(simulation.nodes[1], "grandchild")

@@ -139,13 +139,8 @@ def test_joiner_that_cannot_reach_the_members():
     simulate(1, scenario)
 
 
-@pytest.mark.parametrize(("has_old_member", "staying"), [(False, [3, 4]), (True, [0, 0, 0])])
-def test_cut_off_zone_with_most_nodes(monkeypatch, has_old_member, staying):
-    """It leaves, unless a member is of release 1.3, which counts only nodes."""
-    apply = connectivity.Connectivity._apply_report
-
-    async def apply_without_zones(self, fields, sender):
-        await apply(self, {**fields, "by_zone": 0} if has_old_member and sender in old else fields, sender)
+def test_cut_off_zone_with_most_nodes():
+    """It leaves, because zones count and not nodes."""
 
     async def scenario(simulation):
         await simulation.start(5)
@@ -153,18 +148,15 @@ def test_cut_off_zone_with_most_nodes(monkeypatch, has_old_member, staying):
             node.node = replace(node.node, zone=0)
         await simulation.format(copies=3, shift=20)
         await simulation.client("dog").create_volume("disk", OBJECTS * MiB)
-        old.append(simulation.nodes[4].node.id)
-        here = simulation.nodes[staying[0]]
+        here = simulation.nodes[3]
         guest = await Guest.open(here)
         await keep_writing(guest, 1)
 
         cut(simulation, *[(a, b) for a in (0, 1, 2) for b in (3, 4)])
         await keep_writing(guest, 15)
 
-        assert members(here) == staying
+        assert members(here) == [3, 4]
 
-    old = []
-    monkeypatch.setattr(connectivity.Connectivity, "_apply_report", apply_without_zones)
     simulate(1, scenario)
 
 

@@ -22,7 +22,6 @@ from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_data, is_inode, is_ledger
 from sheepdog.model.inode import map_offset
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.peer_messages import BatchRemoval
 from sheepdog.wire.results import Result
 
 from .cases import seeds, slow_except
@@ -105,29 +104,6 @@ def test_objects_that_ledgers_free_go_in_batches_too(monkeypatch):
         await one.wait(await one.delete_volume("disk"))
 
         assert not left(simulation) and len(calls) < 2 * 3 * 200 / 8, len(calls)
-
-    run(scenario, setup="init")
-
-
-def test_old_nodes(monkeypatch):
-    """A node that takes a batch for the removal of the object 0 gets each object by itself."""
-
-    async def scenario(simulation):
-        one = await family(simulation, 20)
-        of, old = BatchRemoval.of, simulation.nodes[1].sheep.dispatcher._handlers
-        handler = old[Op.REMOVE_PEER]
-
-        def serve(connection, request):
-            with monkeypatch.context() as patch:
-                patch.setattr(BatchRemoval, "of", lambda _: None)
-                refused.append(of(request) is not None)
-                handler(connection, request)
-
-        refused, old[Op.REMOVE_PEER] = [], serve
-        await one.wait(await one.delete_snapshot(("disk", "s")))
-        await one.wait(await one.delete_volume("disk"))
-
-        assert any(refused) and not left(simulation)
 
     run(scenario, setup="init")
 

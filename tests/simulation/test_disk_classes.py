@@ -89,8 +89,6 @@ def test_snapshots_and_clones_inherit_the_class(monkeypatch):
         assert site.nodes[0].sheep.state.epoch == epoch
         await api.clone_snapshot(snapshot, "slow", disk_class="hdd")
         await Scene(simulation).crash()
-        for node in site.nodes:
-            node.storedir.write_known_volumes(b"", more=False)
         monkeypatch.setattr(VidRows, "resume", lambda _: None)
         await Scene(simulation).start(*range(7))
 

@@ -1,6 +1,6 @@
-"""A feature is used only when all members know it, and from then on no release joins that does not.
+"""A new feature is used only when all members know it, and from then on no release joins that does not.
 
-``tests/faults/test_upgrade.py`` does the same with the real programs of release 1.1.0.
+These tests invent such a feature. ``tests/faults/test_upgrade.py`` has the real programs of earlier releases.
 """
 
 from __future__ import annotations
@@ -12,34 +12,32 @@ import trio
 
 from sheepdog.daemon.admin.health import Health
 from sheepdog.daemon.cluster.membership import Membership
-from sheepdog.model.features import KNOWN, FeatureSet, Versions
-from sheepdog.wire.results import Result
+from sheepdog.errors import RequestError
+from sheepdog.model.features import ALWAYS_ON, Versions
 
 from .operations import Refused, Site, run
 from .outages import Scene, survive_ends
 
-USES = {
-    "attachments": ("attach", {"name": b"still", "host": "10.9.9.9"}),
-    "drain": ("drain", {"host": "10.0.0.4"}),
-    "trash": ("trash-retention", {"seconds": 3600}),
-}
+NEXT = "next"
+NEWER = ALWAYS_ON | {NEXT}
 
 
 @pytest.fixture
-def old(monkeypatch) -> set[int]:
-    """The hosts whose sheep say that they know no features."""
-    hosts: set[int] = set()
-    greeting, facts = Membership._greeting, Health.facts
+def knows(monkeypatch) -> dict[int, frozenset[str]]:
+    """What each host's release knows. The hosts that are left out know the invented feature too."""
+    hosts: dict[int, frozenset[str]] = {}
+    greeting, facts, transfer = Membership._greeting, Health.facts, Membership._transfer
 
-    def greet(membership, *arguments, **options):
-        said = greeting(membership, *arguments, **options)
-        return replace(said, knows=frozenset(), features=FeatureSet()) if membership.state.me.zone in hosts else said
+    def of_its_release(real):
+        return lambda it, *given, **more: replace(real(it, *given, **more), knows=hosts.get(it.state.me.zone, NEWER))
 
     async def report(health, *details):
-        return await facts(health, *details) | ({"knows": []} if health._state.me.zone in hosts else {})
+        return await facts(health, *details) | {"knows": sorted(hosts.get(health._state.me.zone, NEWER))}
 
-    monkeypatch.setattr(Membership, "_greeting", greet)
+    monkeypatch.setattr(Membership, "_greeting", of_its_release(greeting))
+    monkeypatch.setattr(Membership, "_transfer", of_its_release(transfer))
     monkeypatch.setattr(Health, "facts", report)
+    monkeypatch.setattr("sheepdog.daemon.cluster.features.KNOWN", NEWER)
     return hosts
 
 
@@ -47,97 +45,65 @@ async def versions(site) -> Versions:
     return Versions.unpack(await site.ask("versions", 0))
 
 
-async def formatted_by_an_old_release(simulation) -> Site:
-    site = await Site(simulation).build(4, objects=1)
-    await Scene(simulation).crash()
-    for node in site.nodes:
-        node.storedir.write_features(b"")
-    await Scene(simulation).start(0, 1, 2, 3)
-    return site
-
-
-@pytest.mark.slow
-def test_an_upgraded_cluster_waits_for_the_operator(old):
+def test_an_upgraded_cluster_waits_for_the_operator(knows):
     """Nothing new is used before the confirmation, which needs all members and lasts through an outage."""
 
     async def scenario(simulation):
-        site = await formatted_by_an_old_release(simulation)
-        old.add(2)
-        assert set((await versions(site)).waiting) == KNOWN
+        site = await Site(simulation).build(4, objects=1)
+        knows[2] = ALWAYS_ON
+        assert (await versions(site)).waiting == (NEXT,)
         with pytest.raises(Refused, match=r"first upgrade and restart 10.0.0.3:7000$"):
             await site.ask("finish-upgrade", 0)
-        old.clear()
-        for feature, (command, fields) in USES.items():
-            with pytest.raises(Refused, match=f"'{feature}' is off.* 'dog cluster finish-upgrade'"):
-                await site.ask(command, 0, **fields)
+        knows.clear()
+        with pytest.raises(RequestError, match=f"'{NEXT}' is off.* 'dog cluster finish-upgrade'"):
+            await site.nodes[1].sheep.control.features.require(NEXT)
         found = await versions(site)
-        assert set(found.ready) == KNOWN and found.can_go_back
+        assert found.ready == (NEXT,) and found.can_go_back
 
         await site.ask("finish-upgrade", 0)
         await Scene(simulation).crash()
         await Scene(simulation).start(3, 2, 1, 0)
 
         found = await versions(site)
-        assert set(found.on) == KNOWN and not found.can_go_back
-        for command, fields in USES.values():
-            await site.ask(command, 0, **fields)
+        assert set(found.on) == NEWER and not found.can_go_back
+        await site.nodes[1].sheep.control.features.require(NEXT)
 
     run(scenario, setup="classic")
 
 
-@pytest.mark.parametrize("feature", USES)
-def test_a_new_classic_cluster_switches_a_feature_on_at_its_first_use(monkeypatch, old, feature):
-    """Until then an old release may join, and while one is a member the feature is refused."""
-    refusals, (command, fields) = survive_ends(monkeypatch), USES[feature]
-
-    async def scenario(simulation):
-        site = await Site(simulation).build(5, objects=1)
-        await site.down(4)
-        old.add(4)
-        await site.up(4)
-        with pytest.raises(Refused, match=f"must know {feature}; first upgrade and restart 10.0.0.5") as refused:
-            await site.ask(command, 0, **fields)
-        assert refused.value.result == Result.NO_SUPPORT
-        await site.down(4)
-
-        await site.ask(command, 0, **fields)
-
-        assert (await versions(site)).on == (feature,)
-        await simulation.restart(4)
-        await simulation.until(lambda: refusals, "the refusal")
-        assert f"the cluster uses {feature}, which this release does not know" in refusals[0]
-
-    run(scenario, setup="classic")
-
-
-def test_a_thin_cluster_has_all_features(monkeypatch, old):
-    """An old release would drop the anchors, and look for objects on the wrong nodes."""
+@pytest.mark.parametrize(
+    ("known", "why"),
+    [(ALWAYS_ON, f"uses {NEXT}, which this release does not know"), (frozenset(), "runs a release before 1.5")],
+    ids=["previous", "older"],
+)
+def test_a_joiner_that_lacks_a_feature(monkeypatch, knows, known, why):
+    """The cluster refuses it, and says what to do."""
     refusals = survive_ends(monkeypatch)
 
     async def scenario(simulation):
         site = await Site(simulation).build(3, objects=1)
-        assert set((await versions(site)).on) == KNOWN
+        await site.ask("finish-upgrade", 0)
         await site.down(2)
-        old.add(2)
+        knows[2] = known
         await simulation.restart(2)
 
         await simulation.until(lambda: refusals, "the refusal")
-        assert "upgrade the sheep" in refusals[0]
+        assert why in refusals[0] and refusals[0].endswith("upgrade the sheep")
 
-    run(scenario, thin=True)
+    run(scenario, setup="classic")
 
 
-def test_an_old_host_that_starts_first_after_an_outage(monkeypatch, old):
+def test_an_old_host_that_starts_first_after_an_outage(monkeypatch, knows):
     """It and an upgraded host have missed the confirmation. The first host that remembers it does not join them."""
     refusals = survive_ends(monkeypatch)
 
     async def scenario(simulation):
-        site = await formatted_by_an_old_release(simulation)
+        site = await Site(simulation).build(4, objects=1)
         await site.down(2, 3)
         await site.ask("finish-upgrade", 0)
         for number in (0, 1):
             await simulation.kill(number)
-        old.add(3)
+        knows[3] = ALWAYS_ON
         for number in (2, 3, 0):
             await trio.sleep(10)
             await simulation.restart(number)

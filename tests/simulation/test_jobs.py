@@ -8,7 +8,6 @@ import trio
 
 from sheepdog.client.management import JobFailed, NotFound
 from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
-from sheepdog.daemon.compat.release_1_2.merged_settings import MergedSettings
 from sheepdog.daemon.jobs import programs, records
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import StoreFull
@@ -80,32 +79,22 @@ def test_outcome_outlasts_an_outage_for_a_day():
     run(scenario, setup="init")
 
 
-@pytest.mark.parametrize("late", ["settings", "lease"])
-def test_work_resumes_soon_after_an_outage(monkeypatch, late):
+def test_work_resumes_soon_after_an_outage(monkeypatch):
     """Also if the oldest member may lead only some seconds after the last change of the members."""
     errors = hinder(monkeypatch, Reclaimer, "reclaim", StoreFull("no room"))
-    read_file = MergedSettings.read_file
-
-    async def read_slowly(settings):
-        await trio.sleep(3)
-        return await read_file(settings)
 
     async def scenario(simulation):
         await (await cluster(simulation)).delete_volume("disk")
         await Scene(simulation).crash()
         errors.clear()
-        if late == "settings":
-            monkeypatch.setattr(MergedSettings, "read_file", read_slowly)
-        else:
-            until = trio.current_time() + 30
-            serving = SheepState.serving.fget
-            monkeypatch.setattr(SheepState, "serving", property(lambda it: serving(it) and trio.current_time() > until))
+        until, serving = trio.current_time() + 30, SheepState.serving.fget
+        monkeypatch.setattr(SheepState, "serving", property(lambda it: serving(it) and trio.current_time() > until))
         await Scene(simulation).start(0, 1, 2)
         await trio.sleep(40)
 
         assert not any(is_data(key.oid) for key in stored_keys(simulation))
 
-    run(scenario, setup="classic" if late == "settings" else "init")
+    run(scenario, setup="init")
 
 
 ENDS = {
@@ -136,8 +125,8 @@ def test_a_move_that_does_not_finish_is_no_success(monkeypatch, reason):
 
 
 @pytest.mark.parametrize("has_goal", [True, False])
-def test_outcome_of_a_move_that_an_old_node_has_ended(monkeypatch, has_goal):
-    """Release 1.2 only removes the intent. The outcome follows from the redundancy, however long the name is."""
+def test_outcome_of_a_move_without_its_intent(monkeypatch, has_goal):
+    """The outcome follows from the redundancy, however long the name is."""
     hinder(monkeypatch, Reshaping, "step", StoreFull("no room"))
     name = "v" * 250
 
@@ -322,7 +311,7 @@ def test_jobs_of_programs():
 
 
 def test_the_programs_of_a_volume():
-    """The description decides only for a program that names no volumes."""
+    """The volumes that a program names decide, and not its description."""
 
     async def scenario(simulation):
         one, site = await cluster(simulation), Site(simulation)
@@ -331,7 +320,7 @@ def test_the_programs_of_a_volume():
         await site.ask("job", 1, id="b", what="export of db to web", volumes=["db"])
         await site.ask("job", 2, id="c", what="export of web to stdout")
 
-        assert [job.id for job in (await one.volume_details("web")).jobs] == ["a", "c"]
+        assert [job.id for job in (await one.volume_details("web")).jobs] == ["a"]
         with pytest.raises(Refused, match="names of a job's volumes"):
             await site.ask("job", 0, id="d", volumes=[""] * 10_000)
 

@@ -5,7 +5,6 @@ import trio
 
 from sheepdog.daemon.recovery.run.lister import Lister
 from sheepdog.daemon.recovery.transfer.missing import Missing
-from sheepdog.model.features import Feature
 from sheepdog.model.ids import is_data
 from sheepdog.model.settings import DRAINING, Change
 from sheepdog.wire.results import Result
@@ -29,7 +28,6 @@ async def volume(simulation, redundancy):
 async def drain_recklessly(simulation, numbers, zones):
     """Sets what the command sets after its checks; ``None`` cancels."""
     sheep = simulation.nodes[0].sheep
-    await sheep.control.features.require(Feature.DRAIN)
     await sheep.control.settings.change(
         [Change(DRAINING, simulation.nodes[n].address.encode(), zones) for n in numbers]
     )

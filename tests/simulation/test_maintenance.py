@@ -8,7 +8,6 @@ import trio
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result
-from sheepdog_module_hosts.maintenance import HostMaintenance
 
 from .cases import seeds, slow_except
 from .operations import KINDS, OBJECT_BYTES, OBJECTS, Refused, Site, run, vote
@@ -240,32 +239,6 @@ def test_total_outage():
         assert site.replicas() == ALL
 
     run(scenario)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["thin", "2:1"])
-def test_member_of_an_older_release(monkeypatch, kind):
-    """It does not know maintenance and rebuilds its own share. That does no harm, and the others still end it."""
-    changed = HostMaintenance._changed
-
-    def unless_old(maintenance, name):
-        if maintenance._state.me.id.host != "10.0.0.1":
-            changed(maintenance, name)
-
-    monkeypatch.setattr(HostMaintenance, "_changed", unless_old)
-
-    async def scenario(simulation):
-        site = await Site(simulation).build(policy=KINDS[kind][0])
-        await site.command("maintenance", 4, via=1, seconds=40)
-        await site.down(4)
-        await site.write(0)
-        assert not site.nodes[0].sheep.recovery.status().unfinished and site.replicas() < ALL
-
-        await simulation.settled()
-        assert not (await site.command("node-states", 4, via=1)).maintenance_s
-        await site.check()
-
-    run(scenario, recovery_delay_s=0)
 
 
 @pytest.mark.slow

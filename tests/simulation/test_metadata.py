@@ -12,9 +12,8 @@ from sheepdog.daemon.cluster.barrier import Barrier
 from sheepdog.daemon.metadata.ordered import OrderedSettings
 from sheepdog.daemon.metadata.rows import Rows
 from sheepdog.errors import ConfigError, SheepdogError
-from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.ids import inode_oid
-from sheepdog.model.settings import CODING, LABELS, VID, Change
+from sheepdog.model.settings import LABELS, Change
 from sheepdog.testing.simulation.cluster import SimulationFailed
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
@@ -250,93 +249,6 @@ def test_a_volume_is_known_without_its_inode(monkeypatch, planted):
 
         known = [simulation.nodes[number].sheep.state.vdis.get(vid) for number in others]
         assert [one and one.name for one in known] == [None if planted else b"lone"] * 2
-
-    run(scenario, setup="init")
-
-
-async def before_the_upgrade(simulation):
-    """A thin cluster as release 1.2 leaves it, with settings of several kinds."""
-    await cluster(simulation)
-    await Scene(simulation).crash()
-    former = FeatureSet(KNOWN - {"metadata"}, KNOWN - {"metadata"})
-    for node in simulation.nodes:
-        node.storedir.write_metadata(b"", more=False)
-        node.storedir.write_features(str([node.storedir.read_config().ctime, former.pack()]).replace("'", '"').encode())
-    await Scene(simulation).start(0, 1, 2)
-    await serving(simulation)
-    one = api(simulation, 0)
-    await one.set_trash_retention(3600)
-    for name in ("web", "old", "gone"):
-        await one.create_volume(name, MiB, labels={"of": name})
-    await one.create_volume("coded", MiB, redundancy="2:1")
-    await one.set_limits("web", iops=100)
-    await one.attach("web", "10.0.0.2")
-    await one.rename_volume("web", "www")
-    await one.delete_volume("old")
-    assert not simulation.nodes[0].sheep.control.settings.is_ordered
-    return one
-
-
-async def listed(one):
-    """Without the sizes, which a node measures some time after its start."""
-    return [replace(volume, allocated_bytes=None, shared_bytes=None) for volume in await one.list_volumes()]
-
-
-async def check_upgraded(simulation, volumes):
-    await serving(simulation)
-    for node in simulation.nodes:
-        assert node.sheep.control.settings.is_ordered and await listed(api(simulation, node.number)) == volumes
-        files = node.storedir
-        assert not (files.read_settings() or files.read_codings() or files.read_known_volumes())
-        assert texts(node, VID).keys() == {b"%x" % vid for vid in node.sheep.state.vdis.in_use}
-        assert texts(node, CODING) == {b"11": "plugin0 1"}
-    one = api(simulation, 1)
-    assert (await one.restore_volume(*await one.list_trash())).labels == {"of": "old"}
-
-
-@pytest.mark.slow
-def test_migration_with_an_absent_host():
-    """That host is the first after the next outage, and its former file has a volume that was deleted since."""
-
-    async def scenario(simulation):
-        one = await before_the_upgrade(simulation)
-        await simulation.kill(2)
-        await serving(simulation)
-        await one.finish_upgrade()
-        await one.delete_volume("gone", permanent=True)
-        volumes = await listed(one)
-        await outage(simulation, 2, 0, 1)
-
-        await check_upgraded(simulation, volumes)
-        assert list(texts(simulation.nodes[2], LABELS)) == [b"www", b"old"]
-
-    run(scenario, setup="init")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("second_outage", [False, True])
-def test_migration_that_only_one_host_has_stored(monkeypatch, second_outage):
-    """The others continue without it and make changes. Its return brings the feature, and undoes none of them."""
-    vote(monkeypatch, 0, 1, 2)
-
-    async def scenario(simulation):
-        one = await before_the_upgrade(simulation)
-        for node in simulation.nodes[1:]:
-            simulation.cluster.delay(node.node.id, 3)
-        with trio.move_on_after(2):
-            await one.finish_upgrade()
-        assert [bool(*node.storedir.read_metadata()) for node in simulation.nodes] == [True, False, False]
-        await Scene(simulation).crash()
-        for node in simulation.nodes[1:]:
-            simulation.cluster.delay(node.node.id, 0)
-        await outage(simulation, 1, 2)
-        await serving(simulation)
-        await api(simulation, 1).set_labels("www", {"made": "later"})
-        volumes = await listed(api(simulation, 1))
-
-        await (outage(simulation, 0, 1, 2) if second_outage else simulation.restart(0))
-
-        await check_upgraded(simulation, volumes)
 
     run(scenario, setup="init")
 

@@ -50,7 +50,7 @@ def shard_indexes(node):
     return {key.index for key in list(node.sheep.backend.store.keys()) if key.index >= 0}
 
 
-@pytest.mark.parametrize("trouble", slow_except([None, "older release", "the relative changes"], None))
+@pytest.mark.parametrize("trouble", slow_except([None, "refusal", "the relative changes"], None))
 def test_generations(monkeypatch, tmp_path, trouble):
     """Where a node cannot name or keep a base, it gets whole shards."""
     ask, closest = Censuses.ask, batches.closest
@@ -64,7 +64,7 @@ def test_generations(monkeypatch, tmp_path, trouble):
         found = closest(*given)
         return found._replace(fingerprints=found.fingerprints[:-16] + bytes(16)) if found.oid else found
 
-    if trouble == "older release":
+    if trouble == "refusal":
         monkeypatch.setattr(Censuses, "ask", old)
     elif trouble:
         monkeypatch.setattr("sheepdog.daemon.recovery.transfer.batches.closest", outdated)

@@ -14,7 +14,6 @@ from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.attribute import Attribute
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.features import KNOWN, Feature, FeatureSet
 from sheepdog.model.ids import data_oid, index_of, inode_oid, is_inode, ledger_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.testing.fakes.cluster import MemorySession
@@ -286,14 +285,13 @@ def test_a_returning_host_does_not_hold_up_a_start(monkeypatch):
     run(scenario)
 
 
-async def upgraded(simulation):
-    """A cluster with the tombstones that release 1.4 has left. Returns their vids."""
+async def upgraded(simulation, monkeypatch):
+    """A cluster with the tombstones that an earlier release has left. Returns their vids."""
     one, _ = await build(simulation)
-    for node in simulation.nodes:
-        node.sheep.state.features = FeatureSet(*[KNOWN - {Feature.SPENT_IDS}] * 2)
-        node.sheep.state.install()
-    vids = await age(one, 5)
-    await passes()
+    with monkeypatch.context() as patch:
+        patch.setattr(Spending, "_is_ours", False)
+        vids = await age(one, 5)
+        await passes()
     assert inodes(simulation) >= set(vids) and not table(simulation).spent
     return vids
 
@@ -323,8 +321,8 @@ def test_a_power_cut_at_each_step(monkeypatch, step, victims):
     monkeypatch.setattr(*STEPS[step], counted)
 
     async def scenario(simulation, call):
-        vids = await upgraded(simulation)
-        await simulation.nodes[0].sheep.control.features.enable([Feature.SPENT_IDS])
+        vids = await upgraded(simulation, monkeypatch)
+        simulation.nodes[0].sheep.state.install()
         countdown[:] = call, trio.Event()
         with trio.move_on_after(2 * spending.DELAY_S):
             await countdown[1].wait()
@@ -396,7 +394,6 @@ def test_other_clusters_keep_their_tombstones(kind):
 
     async def scenario(simulation):
         one, _ = await build(simulation, flags=ClusterFlag.AUTO_VNODES | ClusterFlag.RECYCLE_VID * (kind != "classic"))
-        await simulation.nodes[0].sheep.control.features.enable(KNOWN - {Feature.THIN})
         vids = await age(one, 3)
         await passes()
 

@@ -1,20 +1,19 @@
 """Marking a shard stale, or omitting that, loses no write, whatever else happens to the shard or the node meanwhile."""
 
-from types import SimpleNamespace
+from copy import copy
 
 import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.admin.admin import Admin
-from sheepdog.daemon.catalog import vdi
+from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.run import stale_marker
 from sheepdog.daemon.recovery.run.completion import Completion
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.returning import SavedProgress
-from sheepdog.model.features import Feature
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.testing.simulation import simulate
 from sheepdog.testing.simulation.cluster import SimulatedSheep
@@ -27,11 +26,25 @@ from .operations import Site, run
 from .outages import Scene
 from .test_summaries import FORGOTTEN_S, Disk, away, back
 
+ALTER_COPIES = Vdis.alter_copies
+
 
 @pytest.fixture(autouse=True)
 def counts_change_within_an_epoch(monkeypatch):
-    """As in a classic cluster, or in one whose upgrade is not finished."""
-    monkeypatch.setattr(vdi, "Feature", SimpleNamespace(RECODING=None))
+    """As in a classic cluster."""
+
+    class Classic:
+        thin = False
+
+        def __init__(self, state):
+            self.vdis = state.vdis
+
+    async def alter_copies(vdis, *arguments):
+        view = copy(vdis)
+        view.state = Classic(vdis.state)
+        await ALTER_COPIES(view, *arguments)
+
+    monkeypatch.setattr(Vdis, "alter_copies", alter_copies)
 
 
 @pytest.fixture
@@ -288,7 +301,7 @@ def test_all_nodes_die_after_a_volume_got_fewer_replicas(monkeypatch, cause):
 def test_a_crash_right_after_a_count_was_lowered_and_raised(monkeypatch, with_epochs):
     """A node has neither checked its replicas since, nor saved anything in the background."""
     if with_epochs:
-        monkeypatch.setattr(vdi, "Feature", Feature)
+        monkeypatch.setattr(Vdis, "alter_copies", ALTER_COPIES)
 
     async def scenario(simulation):
         with monkeypatch.context() as patch:

@@ -7,7 +7,6 @@ import trio
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import leases
-from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.ids import inode_oid, is_data, vid_of
 from sheepdog.testing.verifying import guest as verifying
 from sheepdog.wire.results import Result
@@ -79,17 +78,16 @@ def test_inherited_and_kept():
 
 
 @pytest.mark.parametrize("setup", ["init", "classic"])
-def test_waits_for_the_feature(setup):
-    """Only a thin cluster gives new volumes the unit, from the end of its upgrade on. Older ones keep their layout."""
+def test_only_new_volumes_get_the_unit(monkeypatch, setup):
+    """Only a thin cluster gives new volumes the unit. Older ones keep their layout."""
 
     async def scenario(simulation):
         await simulation.start(3)
         await simulation.format(copies=3, shift=20, policy=0x11)
-        former, one = KNOWN - {"stripe-units"}, api(simulation, 0)
-        for node in simulation.nodes:
-            node.sheep.state.features = FeatureSet(node.sheep.state.features.on & former, former)
-        await one.take_snapshot(await one.create_volume("old", MiB), "before")
-        await one.finish_upgrade()
+        one = api(simulation, 0)
+        with monkeypatch.context() as patch:
+            patch.setattr("sheepdog.daemon.metadata.codings.replace", lambda wanted, **_: wanted)
+            await one.take_snapshot(await one.create_volume("old", MiB), "before")
         await one.take_snapshot("old", "after")
         await one.clone_snapshot(("old", "before"), "clone")
         await one.create_volume("new", MiB)

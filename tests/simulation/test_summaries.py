@@ -184,13 +184,17 @@ def test_planted_trust_in_a_new_record(monkeypatch):
         simulate(1, overlapping_absences, setup="init")
 
 
-@pytest.mark.parametrize("cause", ["overflow", "older release", "no flushes", "classic", "one replica"])
+@pytest.mark.parametrize("cause", ["overflow", "refusal", "no flushes", "classic", "one replica"])
 def test_everything_is_compared(retired, monkeypatch, cause):
     """Where the records prove nothing, the returning node marks all its replicas stale."""
     ask = Censuses.ask
 
     async def old(censuses, node, question):
-        if node.host.endswith(".2") and node != censuses._state.me.id and question["do"] not in ("changes", "maps"):
+        if (
+            node.host.endswith(".2")
+            and node != censuses._state.me.id
+            and question["do"] not in ("changes", "maps", "objects")
+        ):
             raise InvalidParameters("unknown question of a census")
         return await ask(censuses, node, question)
 
@@ -206,7 +210,7 @@ def test_everything_is_compared(retired, monkeypatch, cause):
 
     if cause == "overflow":
         monkeypatch.setattr(change_record, "GROUPS_MAX", 0)
-    if cause == "older release":
+    if cause == "refusal":
         monkeypatch.setattr(Censuses, "ask", old)
     simulate(1, scenario, setup="init", nosync=cause == "no flushes", thin=cause != "classic")
 

@@ -1,11 +1,9 @@
 """A name is only a name: it takes over no export, no schedule and no volume of S3."""
 
-import pytest
 import trio
 
 from sheepdog.api import HttpUser, read_http_users
 from sheepdog.client.management import InvalidParameters, NotPermitted, Scope, VdiExists, VdiNotFound
-from sheepdog.model.features import KNOWN, FeatureSet
 from sheepdog.model.http_users import VOLUME_BYTES, VOLUME_NAME, pack_users
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX
 from sheepdog.model.settings import FORMER, RENAMED
@@ -55,14 +53,10 @@ def test_names_that_a_tenant_cannot_take():
     on_cluster(scenario)
 
 
-@pytest.mark.parametrize("ordered", [True, False], ids=["rows", "merged"])
-def test_a_volume_that_is_called_like_a_schedule(ordered):
+def test_a_volume_that_is_called_like_a_schedule():
     """Its deletion, its renames and the trash neither remove nor move the schedule for a pattern."""
 
     async def scenario(simulation, one, two):
-        for node in () if ordered else simulation.nodes:
-            former = KNOWN - {"metadata"}
-            node.sheep.state.features = FeatureSet(node.sheep.state.features.on & former, former)
         await one.set_trash_retention(3600)
         await one.schedule_snapshots("*", every="year")
         volume = await one.create_volume("*", MiB)

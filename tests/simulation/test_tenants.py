@@ -7,7 +7,6 @@ import trio
 
 from sheepdog.client.management import (
     InvalidParameters,
-    MemberTooOld,
     NotPermitted,
     QuotaExceeded,
     Rate,
@@ -243,19 +242,16 @@ def test_a_node_that_missed_the_revocation():
 
 
 def test_a_cluster_of_the_former_release():
-    """What was in a scope before the upgrade stays the tenant's, except for backups. New terms wait for the upgrade."""
+    """What was in a scope before the upgrade stays the tenant's, except for backups."""
 
     async def scenario(simulation, one, two):
-        former = KNOWN - {"tenants"}
         for node in simulation.nodes:
-            node.sheep.state.features = FeatureSet(node.sheep.state.features.on & former, former)
+            node.sheep.state.features = FeatureSet(KNOWN, KNOWN - {"tenants"})
         disk = await one.create_volume("t-a", 2 * MiB, labels={"old": ""})
         old, _ = await one.take_snapshot(disk, "old"), await back_up(simulation, "t-a")
         tenant = await with_token(simulation, "t", prefix="t-", quota_bytes=5 * MiB)
-        await refused(MemberTooOld, one.create_token("x", lifetime_s=5), tenant.schedule_snapshots("t-a", every="day"))
         await refused(QuotaExceeded, tenant.take_snapshot(disk, "new"))
 
-        await one.finish_upgrade()
         assert await tenant.set_labels(disk, remove="old") == {}
         await one.take_snapshot(disk, "later")
         await tenant.delete_snapshot(old)

@@ -56,7 +56,9 @@ class Disk:
         self.guest = await Guest.open(self.simulation.nodes[0])
         for index in range(OBJECTS):
             await self.write(index, 0, BLOCKS)
-        await trio.sleep(3 * PERIOD_S)  # no node counts these writes as recent any more
+        await trio.sleep(3 * PERIOD_S)
+        notes = [node.sheep.parts.notes for node in self.simulation.nodes]  # an idle node may begin a period late
+        await self.simulation.until(lambda: not any(one.recall() for one in notes), "no write to count as recent")
         return self
 
     @property

@@ -1,6 +1,6 @@
 """What a module may import beside ``sheepdog.api`` (docs/modules.md).
 
-These names are provisional: release 1.4 may still change them.
+These names are provisional: a later release may still change them.
 
 ``dog`` and the management API read the rows of our own modules too, so the names and formats that they share with
 them are in core: ``subjects`` has the names, and ``host_rules``, ``schedule_rules`` and ``trash_rules`` the formats.

@@ -1,9 +1,10 @@
 """What a policy byte means is never left to which plugins happen to be installed."""
 
+import cbor2
 import pytest
 
 from sheepdog.builtin.copies import CopiesFactory
-from sheepdog.daemon.schemes import Coding, Schemes, pack_record, unpack_record
+from sheepdog.daemon.schemes import Coding, Schemes, unpack_record
 from sheepdog.errors import ConfigError
 
 POLICY = 0x21
@@ -66,10 +67,10 @@ def test_missing_plugin(present: dict[str, Coder]) -> None:
 
 def test_record_on_disk() -> None:
     """The file counts for its own cluster only; a damaged one is no empty one."""
-    record = {POLICY: Coding("ec", 1)}
+    record, data = {POLICY: Coding("ec", 1)}, cbor2.dumps([7, [[POLICY, "ec", 1]]])
 
-    assert unpack_record(pack_record(7, record), 7) == record
-    assert unpack_record(pack_record(7, record), 8) == unpack_record(b"", 7) == {}
-    for damaged in (pack_record(7, record)[:-3], b"\x82\x07\x81\x01", b"nonsense"):
+    assert unpack_record(data, 7) == record
+    assert unpack_record(data, 8) == unpack_record(b"", 7) == {}
+    for damaged in (data[:-3], b"\x82\x07\x81\x01", b"nonsense"):
         with pytest.raises(ConfigError, match="is damaged"):
             unpack_record(damaged, 7)

@@ -60,19 +60,13 @@ def test_a_guest_outlives_the_only_disk_of_its_host(hosts):
 
 
 def test_hosts_of_release_1_4_outlive_their_disks_after_the_upgrade(hosts, tmp_path):
-    """The guide upgrades the hosts under a guest, and repairs their units, so a boot no longer needs the data disk."""
+    """The guide upgrades the hosts, and repairs their units, so a boot no longer needs the data disk."""
     hosts.release = install_release("1.4.0", tmp_path / "released").parent
     hosts.values["$(dog vdi drive web01)"] = DRIVE.replace("guest", "web01")  # that release lacks the command
     hosts.start_tutorial()
     assert "sheepdog-disks" in hosts.run(2, "systemctl show -P RequiresMountsFor sheepdog").stdout.decode()
-    steps, finish, *_ = blocks("upgrade.md")
 
-    with guest(hosts, 2, f"{DRIVE},file.reconnect-delay=7200") as works:
-        for host in hosts.running:
-            hosts.follow(steps, anywhere=host, before={"/opt/sheepdog/bin/pip": partial(hosts.upgrade, host)})
-            works()
-        hosts.run(1, HEALTHY)
-        hosts.follow(finish)
+    hosts.upgrade_stopped()
     hosts.reboot(2, without=["sdb"])
     hosts.wait_health("md replace")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from installing import copy_checkout, run
 from tests.faults.hosts import empty_hosts
-from tests.faults.upgrades import guests, restart_with, unpack_release
+from tests.faults.upgrades import guests, unpack_release, upgrade_stopped
 from tests.guides import blocks
 
 from sheepdog import __version__
@@ -19,8 +19,8 @@ OLD_PYTHON = Path("/usr/bin/python3.11")
 NEW_PYTHON = Path(sys.base_prefix, "bin", "python{}.{}".format(*sys.version_info))
 
 
-def test_new_python_under_load(tmp_path):
-    """No guest sees an error while the hosts run different Pythons. A unit may name the interpreter by any old name."""
+def test_new_python(tmp_path):
+    """The cluster has its data afterwards. A unit may name the interpreter by any old name."""
     if not OLD_PYTHON.exists():
         missing_service(f"no {OLD_PYTHON} here (Debian 12: apt-get install python3-venv)")
     venv = tmp_path / "sheepdog"
@@ -39,10 +39,10 @@ def test_new_python_under_load(tmp_path):
         hosts.must(0, "dog", "vdi", "create", "-c", "2:1", "coded", "16M")
         with guests(hosts, {0: "copies", 1: "coded"}):
             run("sh", "-ec", f'PATH="{NEW_PYTHON.parent}:$PATH"\n{steps}', cwd=copy_checkout(tmp_path / "new"))
-            for host in hosts.all:
-                restart_with(hosts, host, programs)
-            shutil.rmtree(venv / "lib" / OLD_PYTHON.name)
-            assert "The upgrade is finished." in hosts.must(0, "dog", "cluster", "finish-upgrade", "-f")
+        images = [hosts.image(0, name) for name in ("copies", "coded")]
+        upgrade_stopped(hosts, hosts.all, programs)
+        shutil.rmtree(venv / "lib" / OLD_PYTHON.name)
+        assert [hosts.image(0, name) for name in ("copies", "coded")] == images
         hosts.must(0, "dog", "cluster", "check", "--dry-run")
 
     ask = "import sys, sheepdog_map, sheepdog; print(sheepdog.__version__, sys.version_info.minor)"

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from guide_hosts import HEALTHY, WAIT_S, bare_hosts
+from guide_hosts import WAIT_S, bare_hosts
 from tests.faults.upgrades import install_release
 from tests.guides import DOCS, blocks
 
@@ -15,12 +15,10 @@ COMMAND = re.compile(r"`((?:sheep|dog|chmod|chown|systemctl) [^`]*)`")
 REMEDY = "chown -R sheepdog"  # only for those who have changed the modes of all files
 # What the operator types for each command of the page, or None if the text only mentions it.
 TYPED = {
-    "sheep update-service": "{}",
     "dog vdi drive": "{} web01",
     "dog cluster degraded-writes on": "{}",
     "chmod o-rwx": f"{{}} {REPOSITORY}",
     REMEDY: f"{{}} {REPOSITORY}",
-    "dog cluster restore-quorum": None,
     "systemctl edit sheepdog": None,  # needs an editor, so add_to_unit() writes its file
     "dog backup check REPOSITORY --against-cluster": f"dog backup check {REPOSITORY} --against-cluster",
 }
@@ -29,7 +27,7 @@ TYPED = {
 def steps_to(release):
     """The text of that release's section."""
     page = (DOCS / "upgrade.md").read_text(encoding="utf-8")
-    return re.search(rf"^### To {release}\n(.*?)^#", page, re.DOTALL | re.MULTILINE)[1]
+    return re.search(rf"^### To {release}\n(.*?)(^#|\Z)", page, re.DOTALL | re.MULTILINE)[1]
 
 
 def test_each_command_of_the_steps_is_typed():
@@ -61,14 +59,6 @@ def start_old_site(hosts, release, place, user):
 
 def change(hosts):
     hosts.run(1, "head -c 4096 /dev/urandom | dog vdi write web01 16M 4096")
-
-
-def upgrade(hosts):
-    steps, finish, *_ = blocks("upgrade.md")
-    for host in hosts.running:
-        hosts.follow(steps, anywhere=host, before={"/opt/sheepdog/bin/pip": lambda host=host: hosts.upgrade(host)})
-    hosts.run(1, HEALTHY)
-    hosts.follow(finish)
 
 
 def type_steps(hosts, release):
@@ -106,7 +96,7 @@ def test_steps_after_release_1_3(hosts, tmp_path):
     """Scheduled backups outlast the steps although root has made one, and the remedy for a wrong chmod works."""
     start_old_site(hosts, "1.3.0", tmp_path / "released", user="sheepdog")
 
-    upgrade(hosts)
+    hosts.upgrade_stopped()
     type_steps(hosts, "1.4")
     type_steps(hosts, "1.5")
 
@@ -128,7 +118,7 @@ def test_steps_after_release_1_1(hosts, tmp_path):
     hosts.values[" --local-access socket"] = ""  # that release lacks it
     start_old_site(hosts, "1.1.0", tmp_path / "released", user="root")
 
-    upgrade(hosts)
+    hosts.upgrade_stopped()
     type_steps(hosts, "1.2")
     for host in hosts.running:
         settings = re.findall(r"`([\w-]+ = \w+)`", steps_to("1.2"))

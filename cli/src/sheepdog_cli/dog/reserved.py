@@ -5,7 +5,7 @@ may have the name of a plugin's command that a site already uses, so the plugin 
 """
 
 SUBJECTS = ("vdi", "node", "cluster", "vm", "token", "trace", "nfs", "upgrade", "benchmark", "plugin", "help")
-"""The first words of release 1.2, which introduced command plugins."""
+"""The first words of such commands."""
 
 _WORDS = {
     "vdi": "check create import export snapshot clone rename delete trash rollback list info schedule limit cache "
@@ -27,5 +27,5 @@ _WORDS = {
 
 
 def is_reserved(subject: str, word: str) -> bool:
-    """Whether release 1.3, which introduced plugins called ``SUBJECT.WORD``, had that command built in."""
+    """Whether a plugin called ``SUBJECT.WORD`` must not replace that command."""
     return word in _WORDS.get(subject, "").split()

@@ -90,7 +90,7 @@ class Examiner:
         if worth_counting(sample.members):
             with suppress(SheepTooOld):
                 facts.census = Census.unpack(Client(call).send_command(commands.Census(fresh=False)))
-            if facts.census is None or facts.census.state == "unsupported":
+            if facts.census is None:
                 facts.needs = zones_needed(call)
 
 

@@ -98,13 +98,11 @@ def _missing(sample: Sample, measured: Mapping[str, Load]) -> dict[str, str]:
         if health is None:
             found[member.name] = "does not answer"
         elif "loads" not in health:
-            found[member.name] = f"does not report its load: {member.why or 'it runs an older release'}"
+            found[member.name] = f"does not report its load: {member.why or 'it runs the original Sheepdog'}"
         elif not health["serving"]:
             found[member.name] = "does not serve requests; 'dog status' says why"
         elif health.get("stuck_s", 0) > SPAN_S:
             found[member.name] = f"has requests that have been waiting for {health['stuck_s']:.0f} s"
         elif member.name not in measured:
             found[member.name] = "is measured from the next update on"
-        elif "volume_loads" not in health:
-            found[member.name] = "does not report its volumes: it runs an older release"
     return found

@@ -19,8 +19,7 @@ def redundancy_for(cluster: Client, asked: str) -> str:
     """The redundancy as a record spells it; for an empty text, the default of the cluster."""
     if asked:
         return str(checked_redundancy(asked))
-    # Release 1.2 reports it only in the health report, for which the node waits for all members.
-    return cluster.send_command(commands.Defaults()).get("redundancy") or cluster.health().redundancy
+    return str(cluster.send_command(commands.Defaults())["redundancy"])
 
 
 def move_copy(cluster: Client, copy: Volume, asked: str, *, again: bool = False) -> Job | None:

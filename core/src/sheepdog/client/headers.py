@@ -26,7 +26,7 @@ class VolumeHeader(NamedTuple):
 def volume_headers(call: Call, first: int, last: int, *, room: int) -> dict[int, VolumeHeader] | None:
     """The headers that the sheep can supply for the vids from ``first`` to ``last``, by vid.
 
-    Returns ``None`` if it refuses the request, as an original sheep and one of release 0.1.0 do.
+    Returns ``None`` if it refuses the request, as an original sheep does.
 
     :param room: the most volumes in the answer.
     :raises TransportError: it does not answer.

@@ -1,6 +1,6 @@
 """Sends management commands (``order`` in names), which a sheep executes by itself.
 
-See docs/reference/wire-protocol.md#extensions. An original sheep, or one of release 0.1.0, has no management commands.
+See docs/reference/wire-protocol.md#extensions. An original sheep has no management commands.
 The caller must then use the classic protocol's requests.
 """
 
@@ -134,7 +134,7 @@ def vid_and_users(call: Call, name: bytes, *, snap_id: int = 0, tag: bytes = b""
 
 
 class SettingsUnknown(RequestError):
-    """The sheep is of an older release, or one of the original, and keeps no settings."""
+    """The sheep is one of the original, and keeps no settings."""
 
 
 def settings(call: Call, subject: str, name: bytes | None = None) -> dict[bytes, tuple[int, str]]:

@@ -38,7 +38,7 @@ def read_ownership(call: Call, snapshots: Iterable[VolumeState] = ()) -> dict[st
 
 
 def store_ownership(call: Call, name: bytes, note: str, ownership: Ownership) -> None:
-    """Stores the ownership of the volume that is being filled under that note. Releases up to 1.3 ignore it.
+    """Stores the ownership of the volume that is being filled under that note.
 
     :raises Superseded: it has another note by now.
     """

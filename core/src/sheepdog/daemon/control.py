@@ -56,9 +56,7 @@ from sheepdog.daemon.cluster.wrong_clock import WrongClock
 from sheepdog.daemon.compat.classic_clients.control_requests import register_classic
 from sheepdog.daemon.compat.classic_clients.header_writes import HeaderWrites
 from sheepdog.daemon.compat.classic_clients.pending_tags import SentTags
-from sheepdog.daemon.compat.release_1_2.conversion import Conversion
-from sheepdog.daemon.compat.release_1_2.known_volumes import KnownVolumes
-from sheepdog.daemon.compat.release_1_2.merged_settings import MergedSettings
+from sheepdog.daemon.compat.thin_conversion import Conversion
 from sheepdog.daemon.interfaces import Absences, Backend, Gateway, Lifecycle, Objects, PeerCaller, Spawn
 from sheepdog.daemon.jobs.programs import ProgramJobs
 from sheepdog.daemon.jobs.runner import Runner
@@ -196,9 +194,8 @@ class Control:
         state, spawn, data, options = self.state, self._spawn, self._data, self._options
         clock, backend, peers = self._services.clock, self._data.backend, self._data.peers
         self.sequencer = Sequencer(state.me.id)
-        self.known_volumes = KnownVolumes(state, backend, lambda: self.membership.admitted)
         self.membership: Membership = Membership(
-            state, self._driver, backend, peers, self.sequencer, self._lifecycle, self._services, self.known_volumes,
+            state, self._driver, backend, peers, self.sequencer, self._lifecycle, self._services,
             auto_vnodes=options.auto_vnodes, witness=options.witness, coders=data.schemes.installed,
         )  # fmt: skip
         self.barrier = Barrier(self.membership, peers, data.gateway, clock)
@@ -210,9 +207,8 @@ class Control:
         WrongClock(self.membership, self.health.ask_all, clock)
         self.features = Features(state, self.membership, self.barrier, backend, self.health.ask_all, spawn)
         ordered = OrderedSettings(state, self.membership, state.settings, backend, spawn)
-        merged = MergedSettings(state, self.membership, state.settings, backend, spawn)
-        self.settings = Settings(state, self.membership, self.barrier, ordered, merged, spawn, options.modules)
-        self.codings = Codings(state, data.schemes, self.membership, self.settings, backend, spawn)
+        self.settings = Settings(state, self.membership, self.barrier, ordered, spawn, options.modules)
+        self.codings = Codings(state, data.schemes, self.membership, self.settings, spawn)
         VidRows(state, self.membership, self.settings)
         KeptRingWatch(state, self.membership, backend, spawn)
         self.jobs = Runner(state, self.membership, self.settings, clock, spawn)
@@ -234,7 +230,7 @@ class Control:
         )
         self.spending = Spending(self.vdis, backend, clock, spawn)
         self._programs = ProgramJobs(self.jobs, self.settings, clock)
-        self.attachments = VolumeAttachments(self.vdis, peers, data.gateway, self.features)
+        self.attachments = VolumeAttachments(self.vdis, peers, data.gateway)
         self.commands = Commands(
             self.vdis, self.codings, self.renames, unmapped, data.keys, self.attachments, self._programs.order,
             lambda command, handler: self._tenants.serve(command, handler), self.absences,
@@ -282,7 +278,7 @@ class Control:
             state, self._surveyor, self.space.figures, self.headers, self.vdis.header, backend.executor,
             self._services.clock,
         )  # fmt: skip
-        self.classes: DiskClasses = DiskClasses(self.vdis, maps, self._surveyor, backend, self._room, self.features)
+        self.classes: DiskClasses = DiskClasses(self.vdis, maps, self._surveyor, backend, self._room)
         add(commands.Capacity, capacity.serve)
         add(commands.Balance, capacity.serve)
         add(commands.Move, self.classes.move)
@@ -310,7 +306,7 @@ class Control:
         self._tenants_of_modules = NodeTenants(self.vdis, listing, self.terms, shares, rules)
         self._tenants: Tenants = Tenants(
             self.vdis, self.commands, self.attachments, listing, holdings, self.terms, shares, inheritance, rules,
-            self.jobs, self.features, clock,
+            self.jobs, clock,
         )  # fmt: skip
         creation = Creation(
             self.vdis, self.commands, self._listing, holdings, self.terms, shares, inheritance, data.contents,

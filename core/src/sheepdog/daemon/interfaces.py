@@ -271,32 +271,11 @@ class StoreDirectory(Protocol):
     def remove_epochs(self, after: int = 0) -> None:
         """Removes the epoch files with a number above ``after``."""
 
-    def read_known_volumes(self) -> bytes:
-        """What was written by ``write_known_volumes``, maybe without its end; empty for nothing."""
-
-    def write_known_volumes(self, data: bytes, *, more: bool) -> None:
-        """Appends ``data`` to the file (``more``), or replaces its content."""
-
-    def read_codings(self) -> bytes:
-        """What was written by ``write_codings``; empty for nothing."""
-
-    def write_codings(self, data: bytes) -> None:
-        """Replaces the file's content with ``data``."""
-
     def read_features(self) -> bytes:
         """What was written by ``write_features``; empty for nothing."""
 
     def write_features(self, data: bytes) -> None:
         """Replaces the file's content with ``data``."""
-
-    def read_settings(self) -> bytes:
-        """What was written by ``write_settings``; empty for nothing."""
-
-    def write_settings(self, data: bytes) -> None:
-        """Replaces the file's content with ``data``."""
-
-    def remove_settings(self) -> None:
-        """Removes what ``write_settings``, ``write_codings`` and ``write_known_volumes`` have written."""
 
     def read_metadata(self) -> Sequence[bytes]:
         """What was written by ``write_metadata``, as each copy of the file has it."""

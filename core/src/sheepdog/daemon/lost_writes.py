@@ -6,7 +6,6 @@ import logging
 from contextlib import suppress
 
 from sheepdog.daemon.catalog.vid_rows import unpack_row
-from sheepdog.daemon.compat.release_1_2 import known_volumes
 from sheepdog.daemon.identity import ACCEPT_FILE
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.recovery.records.notes import Notes
@@ -69,10 +68,5 @@ def _single_replica_volumes(storedir: StoreDirectory) -> list[str]:
     if config is None:
         return []
     stored = log.newest(storedir.read_metadata(), config.ctime)
-    rows = stored.rows.texts(VID) if stored else {}
-    states = (
-        map(unpack_row, rows.values())
-        if rows
-        else known_volumes.unpack(storedir.read_known_volumes(), config.ctime).values()
-    )
+    states = map(unpack_row, stored.rows.texts(VID).values() if stored else ())
     return sorted({one.name.decode(errors="replace") for one in states if one and one.name and one.copies == 1})

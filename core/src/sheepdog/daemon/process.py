@@ -28,6 +28,7 @@ from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
+from sheepdog.daemon.compat.migrations import settings_files
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
 from sheepdog.daemon.disk_bay import DiskBay, blamed
 from sheepdog.daemon.lost_writes import losses_of
@@ -151,6 +152,7 @@ async def _run_sheep(
     _check_start(config, storedir, disk_config, identity)  # first: in the wrong vnode mode, all epochs look lost
     if check_history(storedir, found.host, accepted=found.accepted):
         directories.found |= Finding.LOST | Finding.OUTDATED
+    settings_files.convert(storedir, 0 if disk_config is None else disk_config.ctime)
     notes = FileNotes(config.base, storedir.reserve)
     fixed = config.store or storedir.read_node_config()
     store_names = sorted({row.name for row in plugins.list_plugins(["store"])}, reverse=True)

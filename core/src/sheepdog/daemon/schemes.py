@@ -144,23 +144,23 @@ def unpack_coding(value: Any) -> Coding:  # Any: as above
     return Coding(*value)
 
 
+def row_of_coding(policy: int, coding: Coding) -> tuple[bytes, str]:
+    """The key and the text in the table ``CODING``."""
+    return b"%x" % policy, f"{coding.plugin} {coding.form}"
+
+
 def codings_of_rows(rows: Mapping[bytes, str]) -> dict[int, Coding]:
     """What the table ``CODING`` says."""
     found = {}
     for key, text in rows.items():
         plugin, _, form = text.rpartition(" ")
-        with suppress(ValueError):  # an older node has accepted the row from a client
+        with suppress(ValueError):  # a client may have stored it
             found[int(key, 16)] = Coding(plugin, int(form))
     return found
 
 
-def pack_record(ctime: int, codings: dict[int, Coding]) -> bytes:
-    """The content of the file."""
-    return cbor2.dumps([ctime, pack_codings(codings)])
-
-
 def unpack_record(data: bytes, ctime: int) -> dict[int, Coding]:
-    """What the file says of the cluster ``ctime``; nothing if it is of another one.
+    """What the file ``redundancy`` says of the cluster ``ctime``; nothing if it is of another one.
 
     :raises ConfigError: it is damaged.
     """

@@ -542,7 +542,6 @@ class Sheep:
                     tasks.start_soon(self.unverified.run)
                 if self.upkeep is not None:
                     tasks.start_soon(self.upkeep.run)
-                tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)
                 tasks.start_soon(self.control.jobs.run)
                 tasks.start_soon(self.control.censuses.run)
                 tasks.start_soon(self.directories.run)
@@ -588,7 +587,6 @@ class Sheep:
                     await self.control.modules.before_stop()
                 await self._drain()
                 with anyio.move_on_after(DRAIN_S):
-                    await self.control.known_volumes.save()
                     await self.control.settings.ensure_stored()
                 await self.directories.generations.finish()
                 # Requests that still wait fail with the other tasks. The front ends must know by then that the node

@@ -15,7 +15,7 @@ from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model import anchors
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
-from sheepdog.model.features import Feature, FeatureSet
+from sheepdog.model.features import FeatureSet
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.overlays import OBJECT_SHIFT_MAX, volume_of
@@ -86,7 +86,7 @@ class SheepState:
         self.settings = View()
         """The settings that are in force. Only ``metadata.settings`` changes them."""
         self.settings_complete = True
-        """False after a total outage, until the members have merged their stored settings. Clients' changes wait."""
+        """False after a total outage, until the members have agreed on their settings. Clients' changes wait."""
         self.conversion_postponed = False
         """An operator has cancelled the conversion to a thin cluster, so recovery leaves misplaced shards alone."""
         self.features = FeatureSet()
@@ -122,15 +122,12 @@ class SheepState:
         return not self._vacancies_obstacle()
 
     def _vacancies_obstacle(self) -> str:
-        on = self.features.on
         obstacles = (
             (self.settings.text(DEGRADED_WRITES, b"") != ON, "the setting is off"),
             (not self.thin, "the cluster is not thin"),
-            (not on >= {Feature.METADATA, Feature.VACANCIES}, "the upgrade is not finished"),
             (self.recovery_disabled, "recovery is disabled"),
             (self.flags & ClusterFlag.STRICT, "the cluster is strict"),
             (self.flags & ClusterFlag.RECYCLE_VID, "the cluster reuses volume ids"),
-            (self.ring.classes and Feature.CLASS_VACANCIES not in on, "disk classes need 'dog cluster finish-upgrade'"),
         )
         return next((why for applies, why in obstacles if applies), "")
 
@@ -145,11 +142,6 @@ class SheepState:
         displaced = displaced and f"other hosts have taken the place of {displaced}, which is away"
         found = {one: general or obstacle_for(one, storage) or displaced for one in sorted({0, *self.vdis.policies})}
         return {str(policy): why for policy, why in found.items() if why}
-
-    @property
-    def needed_features(self) -> frozenset[str]:
-        """The features that every member must know."""
-        return self.features.on | {str(Feature.THIN)} if self.thin else self.features.on
 
     def may_write(self, vid: int, host: str) -> bool:
         """False if this sheep knows for certain that the attachments of the volume exclude the host.

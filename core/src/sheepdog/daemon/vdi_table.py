@@ -9,7 +9,7 @@ ancestor that is not takes its place.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
 from sheepdog.model.families import Families
@@ -447,12 +447,6 @@ class VdiTable:
                 self.put(changed)
                 if state.owner == node:
                     self.abandoned[state.vid] = node
-
-    def drop_strangers(self, members: Collection[NodeId]) -> None:
-        """Releases the locks of nodes that are no members. Release 0.1.0 keeps those, and may have passed them on."""
-        for state in self.with_locks():
-            if state.owner is not None and state.owner not in members:
-                self.put(state.unlocked())
 
     def with_locks(self) -> list[VdiState]:
         """The states of the volumes that are locked, ordered by vid."""

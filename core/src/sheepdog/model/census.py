@@ -100,8 +100,8 @@ class RedundancyInUse:
 class Census:
     """What the members store, compared with what the volumes and snapshots refer to."""
 
-    state: Literal["counted", "counting", "unsupported"] = "counting"
-    """The other fields are valid only with ``counted``. ``unsupported`` means that a member runs an older release."""
+    state: Literal["counted", "counting"] = "counting"
+    """The other fields are valid only with ``counted``."""
     reason: str = ""
     """Why there is no count."""
     epoch: int = 0

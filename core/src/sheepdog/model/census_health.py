@@ -22,9 +22,7 @@ def census_findings(census: Census, *, explained: bool) -> Iterator[tuple[int, s
         text = f"{getattr(counts, word)} of {plural(counts.total, 'object')} {what}"
         return f"{text}: {census.affected[word]}" if word in census.affected else text
 
-    if census.state == "unsupported":
-        yield 0, "census", f"the cluster does not count its objects: {census.reason}", "upgrade all sheep"
-    elif not census.counted or census.silent:
+    if not census.counted or census.silent:
         why = census.reason or f"{', '.join(census.silent)} did not answer the census"
         yield 1, "census", f"the redundancy of the data is unknown: {why}", "ask again in a moment"
     elif counts.unreadable:

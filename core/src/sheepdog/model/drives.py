@@ -47,6 +47,6 @@ class Hardware(NamedTuple):
 def hardware_of(health: Mapping[str, Any]) -> dict[str, Hardware]:
     """By path, the hardware of the used and the failed disks in a health report.
 
-    It lacks the disks that are on no block device, and all disks of a node of release 1.4.
+    It lacks the disks that are on no block device.
     """
     return {path: Hardware.unpack(packed) for path, packed in health.get("hardware", {}).items()}

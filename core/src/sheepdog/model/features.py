@@ -1,7 +1,8 @@
 """The features that a cluster may use only if all its members know them (docs/upgrade.md).
 
-A change needs a feature if a node of an older release would misread or ignore it in a way that endangers data. To add
-one, name it here and ``await features.require(feature)`` before the first use.
+A change needs a feature if a node of the previous release would misread or ignore it in a way that endangers data. To
+add one, name it in ``Feature`` and ``await features.require(feature)`` before the first use. Those of ``ALWAYS_ON``
+need no such call.
 """
 
 from __future__ import annotations
@@ -35,6 +36,11 @@ class Feature(StrEnum):
 
 KNOWN = frozenset(map(str, Feature))
 """The features of this release."""
+ALWAYS_ON = frozenset({
+    "attachments", "class-vacancies", "disk-classes", "drain", "metadata", "recoding", "shares", "spent-ids",
+    "stripe-units", "tenants", "thin", "trash", "vacancies",
+})  # fmt: skip
+"""The features of release 1.5. Every member must know them, and a joiner switches them on in its cluster."""
 
 
 def listed(names: Iterable[str]) -> str:
@@ -53,10 +59,10 @@ class FeatureSet(NamedTuple):
     """The features of one cluster. Both sets only grow, so the union of what any nodes remember is right.
 
     :param on: every member must know these.
-    :param allowed: these are switched on at their first use, because the release that formatted the cluster had them.
+    :param allowed: those of the release that has formatted the cluster.
     """
 
-    on: frozenset[str] = frozenset()
+    on: frozenset[str] = ALWAYS_ON
     allowed: frozenset[str] = frozenset()
 
     def merged(self, other: FeatureSet) -> FeatureSet:
@@ -69,7 +75,7 @@ class FeatureSet(NamedTuple):
 
     @classmethod
     def unpack(cls, value: Any) -> FeatureSet:  # Any: what CBOR carries
-        """Reads what ``pack`` made. ``None`` is what older releases send.
+        """Reads what ``pack`` made. ``None`` gives the default.
 
         :raises ProtocolError: it is something else.
         """
@@ -108,7 +114,7 @@ class Versions:
     :param on: the features that are switched on. A release that lacks one of them cannot join.
     :param ready: those that are off, and that all members know.
     :param waiting: those that are off, and that only some members know.
-    :param can_go_back: no feature is on, so every node can still return to an earlier release.
+    :param can_go_back: no newer feature is on, so every node can still return to release 1.5.
     """
 
     nodes: tuple[NodeVersion, ...]
@@ -124,7 +130,7 @@ class Versions:
         known = [frozenset(node.features or ()) for node in nodes]
         some = frozenset[str]().union(*known) - on
         ready = some.intersection(*known)
-        return cls(nodes, tuple(sorted(on)), tuple(sorted(ready)), tuple(sorted(some - ready)), not on)
+        return cls(nodes, tuple(sorted(on)), tuple(sorted(ready)), tuple(sorted(some - ready)), on <= ALWAYS_ON)
 
     @classmethod
     def unpack(cls, packed: Mapping[str, Any]) -> Versions:  # Any: what CBOR carries

@@ -183,9 +183,6 @@ class JobProgress(NamedTuple):
     kind: str = ""  # its kind in the job runner; empty for work that a node only reports
 
 
-RELEASED_JOB_FIELDS = JobProgress._fields[:6]
-
-
 def job_of(told: Mapping[str, Any]) -> JobProgress:  # Any: as HEALTH says
     """One job of a health report."""
     return JobProgress(**{name: told[name] for name in JobProgress._fields if name in told})

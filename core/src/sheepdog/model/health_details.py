@@ -8,7 +8,7 @@ REPORT_BYTES_MAX = 1 << 20
 
 
 class Detail(IntFlag):
-    """The first two bytes of the variant of HEALTH, in little-endian order. Release 1.2 knows only ``LOADS``."""
+    """The first two bytes of the variant of HEALTH, in little-endian order."""
 
     NONE = 0
     LOADS = 1

@@ -30,7 +30,7 @@ class NodeState:
     :param draining_disk: the path of the disk that it is emptying; empty for none.
     :param removed: it has been removed from the cluster.
     :param revoked: the cluster refuses all certificates that it has on record for the node, and there is one.
-    :param hostname: as the node has last reported it. It is empty without the feature ``metadata``, as ``id`` is.
+    :param hostname: as the node has last reported it. It is empty until then, as ``id`` is.
     :param id: random; a node that joins at the address of a removed one gets another.
     :param witness: it is a gateway that votes.
     :param given_up: only in the answer to a forced removal of a lost host: the writes that may be lost with it, as a

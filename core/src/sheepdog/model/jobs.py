@@ -33,7 +33,7 @@ class JobRecord:
 
     :param target: the id of its volume, or the address of its node; empty for the whole cluster.
     :param began: seconds since 1970, as ``ended`` is.
-    :param goal: a short text from which its kind can tell later whether it has succeeded. Release 1.3 records none.
+    :param goal: a short text from which its kind can tell later whether it has succeeded. It may be empty.
     """
 
     kind: str = ""

@@ -35,7 +35,7 @@ _DISK = Struct("<QQ")
 assert _NODE_ID.size == NODE_ID_BYTES
 assert _NODE.size == NODE_BYTES
 assert _DISK.size == NODE_DISK_BYTES
-_DRAINED = 0xD700  # marks ``drain_zones`` in a field that is padding to the original and to releases up to 1.1
+_DRAINED = 0xD700  # marks ``drain_zones`` in a field that is padding to the original
 _ZERO_ADDRESS = bytes(16)
 NO_SHARES: frozenset[tuple[int, int]] = frozenset()
 

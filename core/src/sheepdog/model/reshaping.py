@@ -29,7 +29,7 @@ class Intent(NamedTuple):
     """The work that a volume waits for.
 
     :param token: random; it distinguishes this work from earlier and later work on the same volume. That of a move ends
-        with the former redundancy, because release 1.2 would reject a third field.
+        with the former redundancy.
     :param redundancy: the one that the volume and its snapshots are to have; ``None`` if it is only flattened.
     """
 
@@ -56,7 +56,7 @@ class Intent(NamedTuple):
         return self.redundancy is not None and self.redundancy == self.former
 
     def pack(self) -> str:
-        """Returns the text of the setting. Only a cluster with the feature ``stripe-units`` has a third field."""
+        """Returns the text of the setting. Only a redundancy with a stripe unit has a third field."""
         if self.redundancy is None:
             return self.token
         unit_shift = self.redundancy.unit_shift

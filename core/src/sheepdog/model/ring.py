@@ -208,8 +208,6 @@ class Ring:
         """Whether the kept ring of this epoch places an object that has this policy (``model.vacancies``)."""
         return self.kept_zones > 0 and is_data(oid) and follows_kept_ring(policy, self.kept_zones)
 
-    is_on_layout = is_on_kept_ring  # its name in release 1.4
-
     @property
     def layout_zones(self) -> int:
         """The same as ``kept_zones``."""

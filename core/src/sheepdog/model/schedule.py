@@ -132,7 +132,7 @@ class Schedule:
     def pack(self) -> str:
         """The text of the setting."""
         fields = asdict(self)
-        if not self.tenant:  # release 1.2 runs no schedule that has these fields
+        if not self.tenant:
             del fields["tenant"], fields["quota_bytes"], fields["by_token"]
         return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
 

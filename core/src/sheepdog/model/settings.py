@@ -74,13 +74,15 @@ TENANT_SNAPSHOT = "tenant-snapshot"  # a snapshot that a tenant has taken -> its
 TENANT_LABELS = "tenant-labels"  # a volume -> those of its labels that a tenant has set
 TENANT_CACHE = "tenant-cache"  # a volume -> its setting CACHE, as a tenant has left it
 TENANT_HOSTS = "tenant-hosts"  # a volume -> who has restricted it, and the hosts that a tenant has attached
-TENANT_ADOPTED = "tenant-adopted"  # a digest of a scope whose volumes from before release 1.3 have these records
+TENANT_ADOPTED = "tenant-adopted"  # a digest of a scope whose older volumes have been given these records
 TENANT_SHARE = "tenant-share"  # a digest of a scope -> the volume ids that it has taken, and the limits that it keeps
 TENANT_RESTRICTED = "tenant-restricted"  # a snapshot of a deleted volume -> ``model.ownership.Restrictions``
 OF_TENANTS_VOLUMES = (TENANT_BYTES, TENANT_LABELS, TENANT_CACHE, TENANT_HOSTS)
 
-SINCE_1_2 = (IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED, MOVING, FLATTENING)
-OF_VOLUMES = (LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, *SINCE_1_2)
+OF_VOLUMES = (
+    LABELS, LIMIT, SCHEDULE, SCHEDULE + RUN, INCOMPLETE, IDENTITY, BACKED_UP, MIRRORED, CACHE, ATTACHED, MOVING,
+    FLATTENING,
+)  # fmt: skip
 """The subjects whose rows are named by a volume, and follow it. A schedule named by a selector does not."""
 
 ANY_VOLUME = -1  # in place of an expected vid: some working volume has the name

@@ -59,7 +59,7 @@ class Token:
 
 
 def has_terms(token: Token) -> bool:
-    """Whether the token has a restriction that a node of release 1.2 would ignore."""
+    """Whether the token has a ceiling, a list of what it may use, or an expiry."""
     return any(getattr(token, name) for name in _SINCE_1_3)
 
 

@@ -49,11 +49,6 @@ class Vacancies:
         return bool(self.kept or self.sick)
 
     @property
-    def layout(self) -> tuple[Node, ...]:
-        """The name of ``kept`` in release 1.4."""
-        return self.kept
-
-    @property
     def serving(self) -> tuple[Node, ...]:
         """The nodes of the kept ring that serve replicas."""
         return tuple(node for node in self.kept if node.id not in self.vacant)

@@ -61,14 +61,14 @@ async def test_several_know_the_byte():
 
 
 async def test_volumes_from_before_the_record():
-    """What a cluster of an older release has is taken up once it runs."""
+    """What a cluster of the original has is taken up once it runs."""
     async with machines() as world:
         sheep = await world.start_all(0, 1, coders=("ec",))
         await sheep[0].format(copies=2)
         await sheep[0].new_vdi(b"old", copy_policy=POLICY)
         await world.stop(*sheep)
         for one in sheep:
-            one.disks.codings = b""
+            one.disks.metadata = b""
 
         sheep = await world.start_all(0, 1, coders=("ec",))
         await world.until(lambda: all(one.state.codings == {POLICY: EC} for one in sheep), "the record")

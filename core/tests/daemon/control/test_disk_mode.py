@@ -182,7 +182,7 @@ def test_messages():
     )
     greeting = Greeting(SHEEP_PROTO_VER, 7, vnode_mode=DISK, members=nodes, inventory=(VdiState(5, 1),))
     assert Greeting.unpack(greeting.pack()) == greeting
-    assert len(greeting.pack()) < 3 * 80 + 35 * 16 + 400
+    assert len(greeting.pack()) - len(Greeting(SHEEP_PROTO_VER, 7).pack()) < 3 * 80 + 35 * 16 + 50
     plain = Greeting(SHEEP_PROTO_VER, 7, members=tuple(Node(node.id) for node in nodes))
     assert Greeting.unpack(plain.pack()) == plain
 

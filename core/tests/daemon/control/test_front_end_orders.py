@@ -99,7 +99,8 @@ async def test_overview():
 
     assert [member.name for member in before.members] == [sheep.node.id.text for sheep in (one, two, three)]
     assert all(member.answers and member.serving for member in before.members)
-    assert (before.health, before.copies, before.epoch) == ("healthy", "2", 1)
+    assert (before.copies, before.epoch) == ("2", 1)
+    assert [problem.about for problem in before.problems] == ["census"]  # these nodes keep no inventory
     assert [problem.about for problem in after.problems] == ["silent", "gone"]
     assert [member.answers for member in after.members] == [True, False]
     assert [(epoch.epoch, len(epoch.members)) for epoch in epochs] == [(2, 2), (1, 3)]

@@ -42,7 +42,7 @@ async def test_a_deletion_goes_on_without_its_sheep():
 
         assert answer == {"vid": TEST}
         assert await one.new_vdi(b"test") == (0, TEST + 1)
-        assert await order(one, "wait", vid=TEST) == {"left": True}
+        assert (await order(one, "wait", vid=TEST))["left"]
         left = len(world.space.data_objects())
         assert 0 < left < 60
         await world.kill(two)

@@ -157,11 +157,11 @@ async def test_interrupted_snapshot():
             await lock.change("vdi.prepare", vid=vid + 1, base=vid, retired=vid, state=state)
             assert sheep[1].state.vdis.readonly(vid)
             await anyio.sleep(3)
-            written = [one.disks.known_volumes for one in sheep]
+            written = [one.disks.metadata for one in sheep]
             await lock.finish("vdi.undone", vid=vid + 1, retired=vid)
         await world.kill(*sheep)
         for one, data in zip(sheep, written, strict=True):
-            one.disks.known_volumes = data
+            one.disks.metadata = data
         sheep = await world.start_all(0, 1)
         await world.agreed(*sheep)
 

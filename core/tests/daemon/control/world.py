@@ -169,7 +169,7 @@ class Disks:
         self._space = space
         self.config = None
         self.records = {}
-        self.known_volumes = self.codings = self.settings = self.metadata = b""
+        self.metadata = b""
         self.usage_bytes = 10 * GiB
         self.sizes = {}  # path -> size of each disk, where vnodes belong to disks
         self.wiped = 0
@@ -196,38 +196,17 @@ class Disks:
     def remove_epochs(self, after=0):
         self.records = {epoch: record for epoch, record in self.records.items() if epoch <= after}
 
-    def read_known_volumes(self):
-        return self.known_volumes
-
-    def read_codings(self):
-        return self.codings
-
-    def write_codings(self, data):
-        self.codings = data
-
     def read_features(self):
         return getattr(self, "features", b"")
 
     def write_features(self, data):
         self.features = data
 
-    def read_settings(self):
-        return self.settings
-
-    def write_settings(self, data):
-        self.settings = data
-
-    def remove_settings(self):
-        self.settings = self.codings = self.known_volumes = b""
-
     def read_metadata(self):
         return [self.metadata]
 
     def write_metadata(self, data, *, more):
         self.metadata = self.metadata + data if more else data
-
-    def write_known_volumes(self, data, *, more):
-        self.known_volumes = self.known_volumes + data if more else data
 
     # the part of ObjectStore that the control plane uses
     drains_disks = False
@@ -447,7 +426,6 @@ class Sheep:
 
     async def run(self):
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self.control.known_volumes.run, self.control.vdis.steps.make_known)
             tasks.start_soon(self.control.jobs.run)
             with self.scope:
                 try:

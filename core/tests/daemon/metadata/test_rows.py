@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from sheepdog.daemon.compat.migrations.settings_files import rows_of
 from sheepdog.daemon.metadata import log
 from sheepdog.daemon.metadata.rows import Position, Rows
 from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
@@ -49,7 +50,7 @@ def test_against_a_dictionary(seed):
 
         assert texts(rows) == texts(copy) == {key: text for key, text in expected.items() if text}
         assert all(rows.get(*key) == setting for key, setting in rows.settings())
-    assert dict(Rows.migrated(rows.settings(), Position()).settings()) == dict(rows.settings())
+    assert dict(rows_of(rows.settings(), Position()).settings()) == dict(rows.settings())
 
 
 def test_a_rename_writes_one_row():

@@ -19,7 +19,6 @@ from sheepdog.model.ids import data_oid
 from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.wire.extensions import COPY_SHARD
 from sheepdog.wire.opcodes import Op
-from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store
 
@@ -189,25 +188,6 @@ async def test_a_corrupt_source_without_another_way(make_summed):
         await sheep[1].objects.create(target, 8192, NEW, cow_oid=source)
 
         assert copies_of(sheep, target) == {expected()}
-
-
-async def test_sheep_that_do_not_know_how(make_summed):
-    """A sheep of an older release gets the whole object, as it always did, and is asked once only."""
-    async with planes(3, make_summed, sheepdog_transport) as sheep:
-        asked = []
-        target = [data_oid(CHILD, index) for index in range(30)]
-        mine = [oid for oid in target if sheep[0].placer.placement(oid).here][:2]
-        sheep[1].dispatcher._handlers[COPY_SHARD] = lambda connection, request: (
-            asked.append(request.oid),
-            connection.reply(request, Result.INVALID_PARMS),
-        )
-        for oid in mine:
-            source = await store_source(sheep, oid & 0xFFFFFFFF)
-
-            await sheep[2].objects.create(oid, 8192, NEW, cow_oid=source)
-
-            assert copies_of(sheep, oid) == {expected()}
-        assert asked == mine[:1]
 
 
 @pytest.mark.parametrize("opcode", [COPY_SHARD, Op.READ_PEER])

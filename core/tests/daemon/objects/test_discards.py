@@ -10,7 +10,6 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.services import completed
-from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import REFS_OFFSET, InodeHeader, map_offset
@@ -199,31 +198,6 @@ async def test_writes_meanwhile(make_store, seed):
 
         assert await entry(sheep[0]) == 0
         assert not holders(sheep)
-
-
-async def test_holder_of_an_older_release(make_store):
-    """A replica node that does not know discards gets zeros."""
-    async with planes(2, make_store, sheepdog_transport) as sheep:
-        await make_object(sheep, random_bytes(1, OBJECT))
-        for plane in sheep:
-            handlers = plane.dispatcher._handlers
-            known = handlers[0xE6]
-
-            def old(connection, request, known=known):
-                if request.flags & 2:
-                    known(connection, request)
-                else:
-                    connection.reply(request, Result.INVALID_PARMS)
-
-            handlers[0xE6] = old
-
-        await discard(sheep[0], 0, 2 << 20)
-
-        expected = bytes(2 << 20) + random_bytes(1, OBJECT)[2 << 20 :]
-        for plane in sheep:
-            buffer = bytearray(OBJECT)
-            plane.store.read_into(ShardKey(OID), memoryview(buffer), offset_bytes=0)
-            assert buffer == expected
 
 
 @pytest.mark.parametrize("refusing", [0, 1], ids=["primary", "replica"])

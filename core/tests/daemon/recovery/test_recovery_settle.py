@@ -179,10 +179,8 @@ async def test_missing_and_different_copies_are_settled(make_store):
         assert [w.content(number, oid)[:1] for number in range(3)] == [b"a"] * 3
 
 
-@pytest.mark.parametrize(("piece_bytes", "winner"), [(OBJECT, b"b"), (OBJECT // 2, b"a")])
-async def test_majority_settles_copies_without_checksums(make_store, monkeypatch, piece_bytes, winner):
-    """A primary does not spread its copy against two that agree, unless those may be left by an interrupted push."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.resyncer.PUSH_BYTES_MAX", piece_bytes)
+async def test_majority_settles_copies_without_checksums(make_store):
+    """A primary does not spread its copy against two that agree."""
     async with world(3, make_store, copies=3) as w:
         oid = w.object_on(0, 1, 2, copies=3)
         for number, content in enumerate((b"a", b"b", b"b")):
@@ -195,7 +193,7 @@ async def test_majority_settles_copies_without_checksums(make_store, monkeypatch
         w.sheep[1].divergent.oids[oid] = None
         await until(lambda: not w.sheep[1].divergent.oids)
 
-        assert [w.content(number, oid)[:1] for number in range(3)] == [winner] * 3
+        assert [w.content(number, oid)[:1] for number in range(3)] == [b"b"] * 3
 
 
 class Held:
@@ -262,9 +260,8 @@ async def test_interrupted_push_leaves_no_partial_inode(make_store):
 
 
 @pytest.mark.parametrize("coded", [False, True])
-async def test_interrupted_push_leaves_no_partial_large_shard(make_store, monkeypatch, coded):
+async def test_interrupted_push_leaves_no_partial_large_shard(make_store, coded):
     """A shard of a large object is complete as soon as it is live, because its node serves it and may spread it."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.resyncer.PUSH_BYTES_MAX", STRIP // 2)
     async with striped(make_store, 3) if coded else world(3, make_store, copies=3) as w:
         oid, index = w.object_on(0, 1, 2, copies=3), 1 if coded else -1
         await w.sheep[0].objects.create(oid, 0, random_bytes(1, OBJECT))

@@ -19,7 +19,7 @@ def snapshot_of(vault: Vault, backup: Backup, states: Iterable[State]) -> State 
     """Finds the snapshot that the backup was made from, even if it was renamed, among the states of its cluster."""
     if backup.state:
         return next((state for state in states if state_id(state) == backup.state), None)
-    wanted = (backup.name, tag_of(vault, backup.snapshot))  # release 1.1 records no id
+    wanted = (backup.name, tag_of(vault, backup.snapshot))  # a backup may have no id
     return next((state for state in states if (state.name, state.tag) == wanted), None)
 
 

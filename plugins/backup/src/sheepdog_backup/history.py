@@ -1,9 +1,9 @@
 """The order of a volume's backups, and which cluster has made each.
 
 Sequence numbers give the order, because clocks can be wrong. Each backup has an empty file
-``index/VOLUME/ID.SEQUENCE.CLUSTER.IDENTITY``, so a listing shows the order without reading every record. Records of
-release 1.1 have neither a number nor a cluster. They count as the newest until the next run numbers them and adopts
-them for its cluster.
+``index/VOLUME/ID.SEQUENCE.CLUSTER.IDENTITY``, so a listing shows the order without reading every record. Records that
+have neither a number nor a cluster count as the newest, until the next run numbers them and adopts them for its
+cluster.
 """
 
 from __future__ import annotations

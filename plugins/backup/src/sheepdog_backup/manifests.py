@@ -71,8 +71,8 @@ class Backup:
     :param groups: the number of groups that were processed: all, unless the backup is unfinished.
     :param lists: names of the lists, by the number of the group; none for a group of holes.
     :param cluster: id of the cluster, ``volume`` that of the volume and ``state`` that of the snapshot that was read.
-        They are empty in backups of release 1.1.
-    :param sequence: higher for a later backup under the same name; 0 in unfinished ones and those of release 1.1.
+        A backup may lack them.
+    :param sequence: higher for a later backup under the same name; 0 in unfinished ones and those without a cluster.
     :param repairs: the result of ``repairs.repairs`` when the backup was made.
     :param attributes: ``None`` if they were not saved.
     :param snapshots: the oldest first.

@@ -98,7 +98,7 @@ class Restoration:
             try:
                 for index, blocks in self._objects(backup, before):
                     if index >= len(present):
-                        continue  # release 1.1 kept blocks beyond the end of a volume that a rollback made smaller
+                        continue  # a backup may have blocks beyond the end of a volume that a rollback made smaller
                     # A restored object of several blocks may have zeros for a damaged one, which must be reported.
                     if present[index] and len(blocks) == 1:
                         self._advance(backup)

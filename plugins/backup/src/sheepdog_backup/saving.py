@@ -166,7 +166,7 @@ class Saving:
     # ---- earlier backups and snapshots
 
     def _is_base(self, backup: Backup) -> bool:
-        """Whether a new backup may take over its lists unread. One of release 1.1 does not name its snapshot's id."""
+        """Whether a new backup may take over its lists unread. That needs the id of its snapshot."""
         same = (backup.cluster, backup.repairs) == (self._cluster, self._repairs)
         return same and bool(backup.state) and not self._read_all
 

@@ -26,7 +26,7 @@ from sheepdog_backup.places import Missing, NoRepository, Place, PlaceError
 
 FORMAT = "sheepdog-backup"
 VERSION = 1
-VERSION_EXTENDED = 2  # with saved snapshots or patches, whose chunks release 1.1 would free
+VERSION_EXTENDED = 2  # with saved snapshots or patches
 CONFIG = "config"
 KEYS = "keys"
 PIECES = "pieces"

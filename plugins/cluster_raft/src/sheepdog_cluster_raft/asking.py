@@ -36,14 +36,12 @@ class Answer:
     :param leader: the voter that it follows; None if it knows none.
     :param votes: it is a voter itself.
     :param can_vote: it has a directory, with space reserved for its vote and its log.
-    :param current: it supports replacing voters. Sheep of 0.1.0 do not, and use the list on their command line.
     """
 
     voters: Voters
     leader: str | None = None
     votes: bool = False
     can_vote: bool = False
-    current: bool = True
 
 
 def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: whatever a member answers
@@ -58,14 +56,11 @@ def _command(address: str, keys: Keyring, words: list[str]) -> Any:  # Any: what
 
 def ask(address: str, keys: Keyring) -> Answer | None:
     """Asks the member at this address for the voters. Returns None if none answers. Blocks like ``_command``."""
-    listed = _command(address, keys, [WHO_VOTES])
-    if not isinstance(listed, list):
-        return None
     told = _command(address, keys, [WHO_VOTES, "more"])
-    if isinstance(told, dict):
-        voters = Voters(int(told["index"]), tuple(map(str, told["voters"])))
-        return Answer(voters, told["leader"], bool(told["votes"]), bool(told["can_vote"]))
-    return Answer(Voters(0, tuple(map(str, listed))), current=False)
+    if not isinstance(told, dict):
+        return None
+    voters = Voters(int(told["index"]), tuple(map(str, told["voters"])))
+    return Answer(voters, told["leader"], bool(told["votes"]), bool(told["can_vote"]))
 
 
 def ask_to_step_down(leader: str, keys: Keyring) -> None:

@@ -3,12 +3,12 @@
 A node appends its record, and waits for the commit, before it serves in an epoch. So every majority of the voters knows
 it after an outage. A record that may be outdated is dropped, because the cluster waits for a node without one:
 
-* A node of release 1.3 or older records nothing, so its join drops its record.
+* A join that does not promise records drops the record of its node.
 * A voter that has lost its log can help to elect a leader that lacks the newest records, so its join drops all of them.
   That applies until it has served again, which it records in the file ``complete`` in its directory.
-* The snapshots of older releases have no records.
+* A stored snapshot may have no records.
 
-The record is a further field of an entry that has no other effect, and which older releases therefore ignore.
+The record is a further field of an entry that has no other effect.
 """
 
 from __future__ import annotations

@@ -188,7 +188,10 @@ class ReplicatedLog(VotingLog):
         return self.votes or (self._directory is not None and VoterFiles(Path(self._directory)).reserve())
 
     def _tell_who_votes(self, words: list[str], answer: Callable[[Any, None], None]) -> None:
-        """Answers with the list of voters, and with further details if the question has an argument."""
+        """Answers with the list of voters, and with further details if the question has an argument.
+
+        Release 1.5 asks without one first.
+        """
         voters = list(self.voters.addresses)
         if not words:
             answer(voters, None)

@@ -82,27 +82,17 @@ async def _check(
     if newcomer is None:
         raise ConfigError(f"no sheep answers at {new}; start it there first, with the command line of the others")
     if not newcomer.can_vote:
-        raise ConfigError(
-            f"the sheep at {new} cannot vote: it runs an older release, or has no directory (dir=PATH), "
-            "or its disk is full"
-        )
-    for voter in voters:
-        answer = await asked(voter)
-        if answer is not None and not answer.current:
-            answer = await _ask_until_stable(asked, voter)
-        if answer is not None and not answer.current:
-            raise ConfigError(f"the voter {voter} runs an older release, which takes the voters from its command line")
+        raise ConfigError(f"the sheep at {new} cannot vote: it has no directory (dir=PATH), or its disk is full")
 
 
 async def _ask_until_stable(asked: Callable[[str], Awaitable[Answer | None]], address: str) -> Answer | None:
     """Asks the member at this address, and retries while it may be changing its role.
 
-    Another caller may be making it a voter, for which it closes its port briefly. It then seems to be absent or, if
-    that happens between the two questions, to run an older release.
+    Another caller may be making it a voter, for which it closes its port briefly.
     """
     answer = await asked(address)
     with anyio.move_on_after(ROLE_S):
-        while answer is None or not answer.current:
+        while answer is None:
             await anyio.sleep(POLL_S)
             answer = await asked(address)
     return answer

@@ -32,7 +32,7 @@ STRANGERS_MAX = 64  # connections whose peers have not identified themselves
 STRANGER_S = 5.0  # the time that a peer has to identify itself
 
 WHICH_VOTERS, THESE_VOTERS = "which_voters", "these_voters"  # between servers (``voting``); others ignore them
-UNREACHED = "unreached"  # a voter tells the leader that a follower cannot reach it; releases up to 1.4 ignore that
+UNREACHED = "unreached"  # a voter tells the leader that a follower cannot reach it
 KEEPALIVE = "keepalive"  # ignored by all servers
 KEEPALIVE_S = 1.0
 CONNECTING_S = 2.0

@@ -172,7 +172,7 @@ class VotingLog(LibraryServer):
                 self._handed_over_s = monotonic()
                 self.transferLeadership(node)
         elif message["type"] == THESE_VOTERS:
-            # We could never follow the leader of an older term. Release 1.1 does not say whether it has one.
+            # We could never follow the leader of an older term.
             leaderless = message.get("led_in", -1) < self.raftCurrentTerm
             self._leaderless = {**self._leaderless, node.id: monotonic() if leaderless else -math.inf}
             self._admit(self._guests.union(message["voters"]))

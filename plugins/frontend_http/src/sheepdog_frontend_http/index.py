@@ -4,8 +4,8 @@ Containers store their objects by hash, so a separate index keeps the names sort
 moves the container's log past a multiple of ``CHECKPOINT_EVERY`` brings the stored index up to date. A listing reads
 the root, the onodes that the log names since, and the leaves of its range, however many objects there are.
 
-All onodes are read only when the log does not reach back to the stored index: after the original or a sheep of 1.1.0
-has written many objects.
+All onodes are read only when the log does not reach back to the stored index: after the original has written many
+objects.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Private records: what a container keeps in its directory besides objects, namely its index and its settings.
 
-The original and sheep of 1.1.0 take their blocks for deleted entries. They neither list nor count them, and overwrite
+The original takes their blocks for deleted entries. It neither lists nor counts them, and overwrites
 one only if the name of a new object hashes to its block.
 """
 

@@ -41,7 +41,7 @@ def time_of(tag: str) -> float:
 
 
 def sequence_of(tag: str) -> int:
-    """The number of the state; 0 for one of release 1.1."""
+    """The number of the state; 0 if its tag has none."""
     match = _SEQUENCE.fullmatch(tag)
     return int(match[1]) if match else 0
 

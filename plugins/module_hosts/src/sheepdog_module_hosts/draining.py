@@ -3,8 +3,6 @@
 The request is stored as a cluster setting. The node that it names announces a record with ``drain_zones``, which starts
 an epoch in which it stores nothing. It stays a member and keeps its shards as stale ones until that epoch is clean, so
 no object has fewer copies at any time. Its epoch files remember the record across a restart.
-
-A release that does not know ``drain_zones`` would compute another ring. So a drain needs ``Feature.DRAIN``.
 """
 
 from __future__ import annotations
@@ -20,7 +18,6 @@ from sheepdog.modules import (
     BY_OPERATOR,
     CANCELLED,
     DONE,
-    Feature,
     JobRecord,
     Kind,
     ModuleContext,
@@ -73,14 +70,13 @@ class HostDrains(Kind):
         """Starts to drain the nodes. The caller holds the cluster-wide lock.
 
         :param away: nodes that are in maintenance.
-        :raises RequestError: HALT, the others cannot take the data; NO_SUPPORT, the feature is off.
+        :raises RequestError: HALT, the others cannot take the data.
         """
         nodes = [node for node in nodes if (node.space or node.lacks_disks) and not self.zones(node.id)]
         if not nodes:
             return
         survey, _ = await self.plan(nodes, away)
         zones = self._surveyor.redundancies(survey)[0].shards
-        await self._context.require(Feature.DRAIN)
         self._surveyor.check_unchanged(survey)
         started = [self._jobs.records.started(self.name, _work(node.id.text)) for node in nodes]
         await self._settings.change([*(self._table.change(node.id.text.encode(), zones) for node in nodes), *started])
@@ -151,8 +147,6 @@ class HostDrains(Kind):
             try:
                 await self._settings.complete()
                 zones = self.zones(state.me.id)
-                if zones:
-                    await self._context.require(Feature.DRAIN)
                 if self._is_outdated() and not self._settings.text(subjects.REMOVED, state.me.id.text.encode()):
                     logger.info("this sheep %s", "is drained" if zones else "stores objects again")
                     with anyio.move_on_after(ANNOUNCE_S):

@@ -23,7 +23,6 @@ from sheepdog.modules import (
     Answer,
     Change,
     CopyPolicy,
-    Feature,
     HeldLock,
     InodeHeader,
     Intent,
@@ -153,7 +152,6 @@ class Reshaping(Kind):
         former = intent.former if intent is not None else None if wanted in (None, now) else now
         if wanted is not None:
             self._checks.check(header, wanted, returns=wanted == former)
-            await self._context.require(Feature.RECODING)
             await self._placement.bind(wanted.policy)
         if intent is None or intent.redundancy != wanted:
             changes = [] if intent is None else [self._ended(header.name, intent, Outcome(CANCELLED, why))]
@@ -217,7 +215,7 @@ class Reshaping(Kind):
                 await cancel(commands.OfVolume(name=name))
 
     async def outcome(self, number: str, record: JobRecord) -> Outcome:
-        """The volume was deleted, or a node of release 1.2 has finished or replaced the job."""
+        """The volume was deleted, or the job has ended without a record of its outcome."""
         name = self._settings.name_of(record.target)
         if not name:
             return Outcome(CANCELLED, DELETED)
@@ -225,7 +223,7 @@ class Reshaping(Kind):
         if record.goal:
             reached = record.goal == str(CopyPolicy(header.nr_copies, header.copy_policy))
         else:
-            # A flatten has no former redundancy. A move that release 1.3 has recorded must at least have left its own.
+            # A flatten has no former redundancy. A move whose record has no goal must at least have left its own.
             reached = self._checks.redundancy(header) != Intent(number.partition("-")[2], None).former
         return Outcome(DONE) if reached else Outcome(CANCELLED, REPLACED)
 

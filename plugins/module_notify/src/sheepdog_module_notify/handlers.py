@@ -8,7 +8,7 @@ from itertools import count
 import anyio
 
 from sheepdog.api import InvalidParameters, RequestError
-from sheepdog.modules import Answer, Feature, ModuleContext, Result
+from sheepdog.modules import Answer, ModuleContext, Result
 from sheepdog_module_notify import wire
 from sheepdog_module_notify.conditions import sample_of
 from sheepdog_module_notify.decisions import FACT, Told
@@ -37,10 +37,8 @@ class Handlers:
         url, name = wire.checked_url(command.url), command.name and wire.checked_name(command.name)
         after_s = wire.checked_delay(command.after_s)
         service = await _service_of(url)
-        await context.require(Feature.METADATA)
-        # An older node would return the address to a client that reads the tables.
         if lacking := [node for node, report in (await context.member.reports()).items() if FACT not in report]:
-            why = f"{lacking[0]} lacks the module notify; upgrade it, or install sheepdog-module-notify there"
+            why = f"{lacking[0]} lacks the module notify; install sheepdog-module-notify there"
             raise RequestError(why, result=Result.NO_SUPPORT)
         # The hosts that have left a healthy cluster before are no news.
         sample = sample_of(await context.overview.look())

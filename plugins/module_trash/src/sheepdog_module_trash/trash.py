@@ -23,7 +23,6 @@ from sheepdog.modules import (
     Answer,
     Change,
     ClusterFlag,
-    Feature,
     HeldLock,
     InodeHeader,
     Kind,
@@ -53,7 +52,7 @@ from sheepdog_module_trash.tenants import TenantRules, not_in_trash
 logger = logging.getLogger(__name__)
 
 EXPIRY = Work("trash-expiry", "purge of expired volumes from the trash")
-RESTORING = "+"  # before the id in the intent of a restore, which release 1.2 then drops as that of no entry
+RESTORING = "+"  # before the id in the intent of a restore
 # The settings that a restore brings back.
 KEPT = (subjects.LABELS, subjects.LIMIT, subjects.SCHEDULE, subjects.CACHE, subjects.ATTACHED)
 
@@ -100,8 +99,6 @@ class Trash(Kind):
             raise InvalidParameters(f"the trash keeps volumes for at most {trash_rules.RETENTION_MAX_S // 86400} days")
         if seconds and self._state.flags & ClusterFlag.RECYCLE_VID:
             raise InvalidParameters("a cluster that was formatted with --recyclevid cannot have a trash")
-        if seconds:
-            await self._context.require(Feature.TRASH)
         await self._settings.change([self._retention.change(b"", seconds or None)])
         await self._context.barrier()
         return {}

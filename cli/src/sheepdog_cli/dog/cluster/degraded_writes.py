@@ -7,7 +7,6 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
-from sheepdog.model.features import Feature
 from sheepdog.model.hosts import nodes_of, split_host
 from sheepdog.model.plural import plural
 from sheepdog.model.policy import CopyPolicy
@@ -31,11 +30,7 @@ def degraded_writes(
 ) -> None:
     """Show or set whether writes continue on the other replicas while a host is away or catches up."""
     with failing("set degraded writes" if switch else "ask for degraded writes"):
-        if (wanted := _switch(switch)) == ON and Feature.VACANCIES not in management.cluster(session).versions().on:
-            fail(
-                "Degraded writes need a thin cluster of release 1.4. Upgrade it, then run 'dog cluster finish-upgrade'"
-            )
-        if wanted:
+        if wanted := _switch(switch):
             management.change_settings(session.call, [Change(DEGRADED_WRITES, b"", ON if wanted == ON else None)])
         is_on = _texts(session, DEGRADED_WRITES).get("") == ON
         without = _without_effect(session) if is_on else {}
@@ -50,7 +45,7 @@ def degraded_writes(
 
 
 def _without_effect(session: Session) -> dict[str, str]:
-    """By the name of each such volume, why its writes would wait for a rebuild. Release 1.4 gives no reasons."""
+    """By the name of each such volume, why its writes would wait for a rebuild."""
     reasons, found = health(session).get("undegraded", {}), {}
     for volume in management.cluster(session).list_volumes():
         if volume.redundancy:

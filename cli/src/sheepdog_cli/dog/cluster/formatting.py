@@ -119,7 +119,7 @@ def format_cluster(
     with ending("Format failed: I/O error", EXIT_SYSTEM):
         if admin.any_vid(session.call) and not force:
             confirm_banner("Caution! The cluster is not empty.")
-    if store is None:  # a sheep of release 1.2 has packs, but not under that name
+    if store is None:
         store = PACKS_STORE if flags & admin.FLAG_THIN and PACKS_STORE in _stores(session).split() else DEFAULT_STORE
     sys.stdout.write(f"using backend {store} store\n")
     sys.stdout.flush()
@@ -142,7 +142,7 @@ def make(session: Session, *, store: str, copies: int, policy: int, shift: int, 
         if store == PACKS_STORE or (flags & admin.FLAG_THIN and store in CLASSIC_STORES and store in names.split()):
             complain(PACKS_MISSING)
     if flags & admin.FLAG_THIN and response.result in (Result.NO_SUPPORT, Result.INVALID_PARMS):
-        complain("A thin cluster needs a release after 1.1.0 on every node.")
+        complain("The original Sheepdog cannot form a thin cluster.")
     raise Quit(EXIT_SYSTEM)
 
 

@@ -87,7 +87,7 @@ def _convert(session: Session, *, force: bool) -> None:
     if info.disable_recovery:
         fail("Recovery moves the objects, and it is disabled. Run 'dog cluster recover enable' first")
     if not info.flags & admin.FLAG_THIN and not force:
-        confirm(f"The conversion cannot be undone, and releases up to 1.1.0 cannot join a thin cluster.\n{QUESTION}")
+        confirm(f"The conversion cannot be undone.\n{QUESTION}")
     if refused := _ask(session, ThinOrder.CONVERT).get("refused"):
         fail(f"Failed to convert the cluster: {refused}")
     progress, paused = Progress(0, count=True), False

@@ -7,10 +7,9 @@ from dataclasses import asdict
 
 from typer import Typer
 
-from sheepdog.client.management import NodeVersion, SheepTooOld, Versions
-from sheepdog.model.features import listed, node_version
+from sheepdog.client.management import NodeVersion, Versions
+from sheepdog.model.features import listed
 from sheepdog_cli.dog import management
-from sheepdog_cli.dog.cluster.ask_members import ask_members
 from sheepdog_cli.dog.management import failing
 from sheepdog_cli.dog.options import Force, Json, Raw
 from sheepdog_cli.dog.output import QUESTION, confirm, print_json, table
@@ -52,13 +51,8 @@ def finish_upgrade(session: Session, force: Force = False, as_json: Json = False
 
 
 def _versions(session: Session) -> Versions:
-    """A sheep of release 1.1.0 does not know the command. It is a member, though, so no feature can be on."""
     with failing("ask for the versions"):
-        try:
-            return management.cluster(session).versions()
-        except SheepTooOld:
-            session.load_nodes()
-            return Versions.of(map(node_version, ask_members(session)), frozenset())
+        return management.cluster(session).versions()
 
 
 def _lacks(node: NodeVersion, found: Versions) -> list[str]:

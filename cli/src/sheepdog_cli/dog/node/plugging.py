@@ -136,7 +136,7 @@ def check_loss(session: Session, opcode: int, paths: Sequence[str], *, give_up: 
     :param give_up: the operator has accepted a loss, and only gets a warning.
     :raises Quit: data may be lost.
     """
-    if report_of(session).get("counts_losses"):  # an earlier release would carry the request out
+    if report_of(session).get("counts_losses"):  # release 1.5 would carry the request out
         result, reasons = _send(session, opcode, ",".join(paths), GivingUp.ASK.after(b""))
         if result == Result.HALT and give_up:
             complain(f"Warning: {'; '.join(reasons).rpartition('. ')[0]}")
@@ -199,7 +199,7 @@ def change(session: Session, opcode: int, paths: Sequence[str], variant: bytes =
             complain(f"Skipped: {reason}")
     elif reasons or result != Result.UNKNOWN:
         fail(f"Failed to execute request: {'; '.join(reasons) or describe(result)}")
-    else:  # only the log of an older sheep has the reason
+    else:  # only the log of an original sheep has the reason
         fail("Failed to execute request, look for sheep.log for more information")
 
 

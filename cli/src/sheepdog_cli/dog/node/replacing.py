@@ -124,11 +124,8 @@ def _take_out(session: Session, old: str, node: str, give_up: bool) -> None:
 
 
 def _reweigh(session: Session) -> None:
-    if "hardware" in report_of(session):  # an earlier release would reset the weights of all nodes
-        with getting("multi-disk"):
-            session.call(Op.REWEIGHT, variant=ONLY_THIS_NODE)
-    else:
-        complain("If the size of the node has changed, run: dog cluster reweight")
+    with getting("multi-disk"):
+        session.call(Op.REWEIGHT, variant=ONLY_THIS_NODE)
 
 
 def _rename_in_configuration(host: str, old: str, new: str) -> None:

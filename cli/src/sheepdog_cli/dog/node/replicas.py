@@ -39,7 +39,7 @@ def replicas_of(session: Session, nodes: Sequence[NodeState]) -> dict[str, Repli
 
 
 def described(name: str, health: Mapping[str, Any]) -> Replicas:  # Any: CBOR values
-    """A node of release 1.4 says only whether it is on standby."""
+    """The state of the replicas in a health report."""
     state, recovery = health.get("replicas", ""), health.get("recovery", {})
     if health.get("standby") and state in ("", SERVING):
         state = STANDBY  # it serves nothing, even if it has no shards yet

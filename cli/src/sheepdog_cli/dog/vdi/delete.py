@@ -1,6 +1,6 @@
 """``dog vdi delete``: the sheep deletes; dog waits until the space is free.
 
-For a sheep without management commands (the original, release 0.1.0), dog clears the block map first.
+For a sheep without management commands (the original), dog clears the block map first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The everyday commands for a sheep that does not know the management API: the original, or a release up to 1.1.0.
+"""The everyday commands for a sheep of the original, which does not know the management API.
 
 dog does the work itself then, with the requests that the original dog sends. The errors are those of ``client.volume``.
 """

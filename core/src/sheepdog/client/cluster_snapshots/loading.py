@@ -45,7 +45,7 @@ def select(farm: Farm, entries: Sequence[TrunkEntry], names: Collection[bytes]) 
 
 
 def without_trash(farm: Farm, entries: Sequence[TrunkEntry]) -> list[TrunkEntry]:
-    """Leaves out the volumes that were in the trash, which release 1.2 has saved too, and what only they refer to."""
+    """Leaves out the volumes that were in the trash, which a cluster snapshot may have, and what only they refer to."""
     names = {header.name for header in farm.headers(entries).values()}
     kept = {name for name in names if not name.startswith(NAME_PREFIX)}
     return list(entries) if kept == names else select(farm, entries, kept)

@@ -106,7 +106,7 @@ class ModuleContext(Protocol):
         """
 
     async def require(self, feature: Feature, /) -> None:
-        """Ensures that the feature is enabled. Refuses with NO_SUPPORT during an upgrade."""
+        """Refuses with NO_SUPPORT while the feature is off, which it is until an upgrade is finished."""
 
     def lock(self) -> AbstractAsyncContextManager[HeldLock]:
         """The cluster-wide lock, which every operation on volumes and hosts takes. It is not reentrant."""

@@ -134,9 +134,7 @@ class Admin:
         mode = mode_flag(self._state.mode)  # dog need not send this flag, but must not send the other mode's
         if wanted.flags & ~int(KNOWN_FLAGS | mode):
             raise InvalidParameters(f"cluster flags 0x{wanted.flags:x}")
-        features = FeatureSet(KNOWN if thin else frozenset(), KNOWN)
-        if features.on:
-            await self._features.check(features.on)
+        await self._features.check(KNOWN)
         now = self._clock.time()
         return await self._change(
             FORMAT,
@@ -147,7 +145,7 @@ class Admin:
             policy=policy,
             flags=wanted.flags | mode,
             shift=shift,
-            features=features.pack(),
+            features=FeatureSet(KNOWN, KNOWN).pack(),
         )
 
     async def _apply_format(self, fields: Fields, sender: NodeId) -> None:
@@ -184,6 +182,7 @@ class Admin:
             self._lifecycle.stop(1, "format failed on this sheep")
             raise
         logger.info("formatted: store=%s copies=%d policy=0x%02x", state.store_name, state.copies, state.copy_policy)
+        self._membership.rejoin_with_features()
 
     # ---- shutdown
 

@@ -3,7 +3,7 @@
 A client that lists volumes needs a few hundred bytes of each, and would otherwise read every inode separately. Instead,
 its gateway asks each other sheep once for the inodes whose primary that sheep is, because the primary's replica has all
 acknowledged writes. A volume that no sheep reports is left out, and the client reads its inode itself. That happens if
-the primary runs an old release or lacks the inode.
+the primary lacks the inode.
 """
 
 from __future__ import annotations

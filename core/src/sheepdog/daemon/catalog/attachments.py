@@ -27,7 +27,6 @@ import cbor2
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.portals import Portals
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.transfer import RETRY_S, WAIT_S
 from sheepdog.daemon.interfaces import Gateway, PeerCaller
@@ -35,7 +34,6 @@ from sheepdog.daemon.requests.client import ASKED_FROM
 from sheepdog.daemon.requests.decoding import sized
 from sheepdog.errors import InvalidParameters, RequestError, TransportError, VdiLocked
 from sheepdog.model.attachments import Attachments, canonical_host, is_loopback
-from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import HostSecrets, checked_nqn, is_nqn
 from sheepdog.model.settings import ATTACHED, HOST_SECRETS, IDENTITY, Change
@@ -62,14 +60,13 @@ PAGE_BYTES_MAX = 64 * 1024  # of one answer to ``hosts``
 class VolumeAttachments:
     """Serves the management commands for attachments, and keeps ``writers`` of the sheep's state."""
 
-    def __init__(self, vdis: Vdis, peers: PeerCaller, gateway: Gateway, features: Features) -> None:
+    def __init__(self, vdis: Vdis, peers: PeerCaller, gateway: Gateway) -> None:
         self._vdis = vdis
         self._state = vdis.state
         self._settings = vdis.settings
         self._membership = vdis.membership
         self._peers = peers
         self._gateway = gateway
-        self._features = features
         self.on_revoked: list[Callable[[str], None]] = []
         """Each is called with a host that has lost an attachment, if only for the moment of a rename."""
         self.portals = Portals(self._state, self._membership, self._ask_portals)
@@ -117,7 +114,6 @@ class VolumeAttachments:
         host, shared = self._host(command.host), command.shared
         if is_loopback(host) and all(node.id.host != host for node in self._state.members):
             raise InvalidParameters(f"{host} is a loopback address; give the address that 'dog node list' shows")
-        await self._features.require(Feature.ATTACHMENTS)
         return await self._change(command, lambda now: (now or Attachments()).with_host(host, shared=shared), review)
 
     async def detach(self, command: commands.Detach, review: Review | None = None) -> Fields:
@@ -184,7 +180,6 @@ class VolumeAttachments:
     async def set_secrets(self, command: commands.HostSecrets) -> Fields:
         host, given = checked_nqn(command.host), command.secrets
         text = HostSecrets.parse(given).pack() if given else None
-        await self._features.require(Feature.ATTACHMENTS)
         await self._settings.complete()
         await self._settings.change([Change(HOST_SECRETS, host.encode(), text)])
         await self.fence(0)  # every member has the secrets on return
@@ -220,13 +215,13 @@ class VolumeAttachments:
         return self._state.epoch, [member.node.id for member in self._membership.members()]
 
     async def _repeat(self, node: NodeId, step: AttachmentStep, vid: int, silent: dict[NodeId, None]) -> None:
-        """Asks a member until it has done the step, does not know it, or has left."""
+        """Asks a member until it has done the step, or has left."""
         while node in self._view()[1]:
             request = _request(step, self._membership.position, vid)
             try:
                 here = node == self._state.me.id
                 result = (await (self.answer(request) if here else self._peers.call(node, request))).result
-                if result in (Result.SUCCESS, Result.INVALID_PARMS):
+                if result == Result.SUCCESS:
                     break
             except TransportError as error:
                 logger.debug("node=%s did not confirm a change of attachments: %s", node.text, error)

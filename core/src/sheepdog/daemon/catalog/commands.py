@@ -21,7 +21,7 @@ from sheepdog.daemon.catalog.conditional_commands import ConditionalCommands
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.group_snapshots import GroupSnapshots
 from sheepdog.daemon.catalog.renames import Renames
-from sheepdog.daemon.catalog.rollback_keys import Keys, keep_keys
+from sheepdog.daemon.catalog.rollback_keys import keep_keys
 from sheepdog.daemon.catalog.unmapped_objects import UnmappedObjects
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
@@ -215,10 +215,7 @@ class Commands:
                 if not command.force:
                     await vdis.users.refuse(now.vid)
             header, gone = await vdis.roll_back(lock, snapshot.name, snapshot)
-            keys = Keys.NONE
-            # The mirror of release 1.1 rolls its incomplete copies back, and needs the snapshot's exact bytes.
-            if vdis.settings.text(INCOMPLETE, snapshot.name) is None:
-                keys = await keep_keys(vdis.objects, now.header if gone else None, header)
+            keys = await keep_keys(vdis.objects, now.header if gone else None, header)
             if gone:
                 await vdis.deletions.begin(lock, now, batch=command.batch, pause_ms=command.pause, heir=True)
         return {"vid": header.vdi_id, "gone": gone} | ({"keys": str(keys)} if keys else {})

@@ -16,7 +16,6 @@ from sheepdog.errors import ProtocolError, RequestError, TransportError
 from sheepdog.model.ids import vid_of
 from sheepdog.model.node import NodeId
 from sheepdog.wire import commands
-from sheepdog.wire.results import Result
 
 AT_ONCE = 1000  # object ids in one answer
 RETRY_S = 0.5
@@ -102,10 +101,6 @@ class ObjectSearch:
         while True:
             command = self._kind(number=numbers[0], numbers=numbers, after=found[-1] if found else 0)
             response = await self._peers.call(node, request_of(command, 16 * AT_ONCE))
-            if response.result == Result.INVALID_PARMS:
-                raise RequestError(
-                    f"{node.text} runs an older release, which cannot list {self._kind.do}", result=Result.AGAIN
-                )
             if response.result:
                 raise RequestError(f"{node.text} did not report its {self._kind.do}", result=response.result)
             answer = cbor2.loads(response.body)

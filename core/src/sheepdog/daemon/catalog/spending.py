@@ -30,14 +30,12 @@ from sheepdog.contracts.services import Clock
 from sheepdog.daemon.catalog.pending_children import number_lists
 from sheepdog.daemon.catalog.returned_references import read_entries
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster.features import ENABLE
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.jobs.runner import logging_errors
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.errors import ProtocolError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.features import Feature
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.inode import MAP_ENTRIES
 from sheepdog.model.limits import VID_MAX
@@ -73,7 +71,6 @@ class Spending:
         self._hashes: dict[bytes, int] = {}  # by name
         vdis.sequencer.register(SPEND, self._apply)
         vdis.settings.record_after(SPEND)
-        vdis.sequencer.after[ENABLE] = self._wake
         vdis.deletions.on_ended.append(self._deleted)
         vdis.state.observe(self._wake)
 
@@ -82,8 +79,7 @@ class Spending:
     @property
     def _is_ours(self) -> bool:
         state = self._state
-        enabled = state.thin and state.features.on >= {Feature.METADATA, Feature.SPENT_IDS}
-        return enabled and not state.flags & ClusterFlag.RECYCLE_VID and self._vdis.membership.oldest
+        return state.thin and not state.flags & ClusterFlag.RECYCLE_VID and self._vdis.membership.oldest
 
     def _deleted(self) -> None:
         self._deletions += 1

@@ -21,7 +21,6 @@ from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.features import Feature
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.health import AbsentVdi
 from sheepdog.model.ids import inode_oid
@@ -95,7 +94,7 @@ async def find_volume(
     recycle, strays = bool(state.flags & ClusterFlag.RECYCLE_VID), vdis.strays.get(name, ())
     result = await search(strays)
     doubtful = result.outcome is not LookupOutcome.FOUND or vdis.first_free(result.free) != result.free
-    if doubtful and result.free and not recycle and Feature.SPENT_IDS in state.features.on:
+    if doubtful and result.free and not recycle and state.thin:
         # If the cluster has lost its record of spent vids, the run of this name has gaps.
         run = range(vdi_hash(name) or 1, result.free)
         if beyond := {one.vid for one in vdis.named(name) if one.vid not in run}.difference(strays):

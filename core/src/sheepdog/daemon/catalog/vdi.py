@@ -44,7 +44,6 @@ from sheepdog.errors import (
     VdiNotFound,
 )
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.model.features import Feature
 from sheepdog.model.ids import index_of, inode_oid, is_data, vid_of
 from sheepdog.model.inode import (
     MAP_ENTRIES,
@@ -328,7 +327,7 @@ class Vdis(Lookups):
                 await self.objects.write(inode_oid(vid), NR_COPIES_OFFSET, bytes([copies]))
             state, known = self.state, self.state.vdis.get(vid)
             # Without a new epoch, a write can miss a replica that a faster node has just fetched.
-            while state.thin and Feature.RECODING in state.needed_features and known and known.copies != copies:
+            while state.thin and known and known.copies != copies:
                 epoch = state.epoch
                 try:
                     await lock.change(SWITCH, token="", epoch=epoch, copies=copies, policy=0, vids=[vid])

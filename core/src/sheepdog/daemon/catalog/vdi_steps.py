@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -196,16 +195,6 @@ class VdiSteps:
             self.moved_locks[source] = target
 
     # ---- state transfer
-
-    async def make_known(self, states: Sequence[VdiState]) -> None:
-        """Announces to the cluster the volumes that no other member knows."""
-        if self._state.flags & ClusterFlag.RECYCLE_VID:
-            return  # the cluster may have recycled their vids while this sheep was away
-        for state in states:
-            async with self._sequencer.exclusive() as lock:
-                if state.vid not in self._state.vdis.in_use:
-                    logger.info("vid=%x is known to this sheep, but no longer to the cluster", state.vid)
-                    await lock.finish(ADDED, old=0, used=1, state=messages.pack_state(state))
 
     def _export_moved(self) -> list[list[int]]:
         return [list(pair) for pair in sorted(self.moved_locks.items())]

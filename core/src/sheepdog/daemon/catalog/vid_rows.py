@@ -58,11 +58,9 @@ class VidRows:
         self._settings = settings
         settings.recorded.append(self)
         settings.follow(SPENT, self._spent_changed)
-        membership.extra("vid_rows", lambda: sorted(state.vdis.touched) if self._in_force else None, self._restore)
-
-    @property
-    def _in_force(self) -> bool:
-        return self._settings.is_ordered and self._state.settings_complete
+        membership.extra(
+            "vid_rows", lambda: sorted(state.vdis.touched) if state.settings_complete else None, self._restore
+        )
 
     def edits(self) -> Iterator[Edit]:
         for vid, known in self._state.vdis.take_changes(whole=not self._settings.of(VID)).items():

@@ -84,7 +84,7 @@ class Users:
         with anyio.move_on_after(ANSWER_S):
             try:
                 response = await self._peers.call(node, Request(VOLUME_USERS, oid=vid))
-                if response.result == Result.SUCCESS:  # a sheep of release 0.1.0 does not know the question
+                if response.result == Result.SUCCESS:
                     found[node] = [str(user) for user in cbor2.loads(response.body)]
             except (TransportError, ValueError, TypeError) as error:
                 logger.info("node=%s did not report which clients have vid=%x open: %s", node.text, vid, error)

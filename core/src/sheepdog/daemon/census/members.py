@@ -25,13 +25,6 @@ LARGE_BYTES = 8 << 20  # more than any map
 Ask = Callable[[NodeId, Fields], Awaitable[Fields]]
 
 
-class OldMember(RequestError):
-    """A member runs a release that keeps no inventory."""
-
-    def __init__(self, node: NodeId) -> None:
-        super().__init__(f"{node.text} runs a release that cannot take part in it", result=Result.NO_SUPPORT)
-
-
 class Members:
     """Keeps a copy of the inventory of each member that answers."""
 
@@ -57,10 +50,7 @@ class Members:
         self.changed.update(self.inventories.pop(node).groups)
 
     async def pull(self) -> None:
-        """Brings the inventories up to date. A member that does not answer is left out for the rest of the census.
-
-        :raises OldMember: a member keeps no inventory.
-        """
+        """Brings the inventories up to date. A member that does not answer is left out for the rest of the census."""
         await each({node: partial(self._pull, node) for node in self.inventories})
 
     async def _pull(self, node: NodeId) -> None:
@@ -93,8 +83,6 @@ class Members:
             try:
                 return await self._ask(node, question)
             except SheepdogError as error:
-                if error.result == Result.INVALID_PARMS:
-                    raise OldMember(node) from None
                 logger.debug("node=%s did not answer the census: %s", node.text, error)
         return None
 

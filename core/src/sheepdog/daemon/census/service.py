@@ -17,7 +17,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.daemon.catalog.retained import RetainedVolumes
 from sheepdog.daemon.census.counting import Counting
 from sheepdog.daemon.census.inventory import Inventory
-from sheepdog.daemon.census.members import Members, OldMember
+from sheepdog.daemon.census.members import Members
 from sheepdog.daemon.census.reports import Report
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
@@ -36,7 +36,7 @@ from sheepdog.model.node import NodeId
 from sheepdog.wire import commands
 from sheepdog.wire.extensions import CENSUS
 from sheepdog.wire.header import Request, Response
-from sheepdog.wire.results import Result, error_for
+from sheepdog.wire.results import error_for
 
 logger = logging.getLogger(__name__)
 
@@ -105,11 +105,9 @@ class Censuses:
         with anyio.move_on_after(WAIT_S + TRANSIT_S):
             try:
                 return await self.ask(oldest, {"do": "report", **command.pack()})
-            except SheepdogError as error:
+            except SheepdogError:
                 if oldest == self._state.me.id:
                     raise
-                if error.result == Result.INVALID_PARMS:
-                    return Census("unsupported", str(OldMember(oldest))).pack()
         return Census(reason=f"{oldest.text}, which counts the objects, does not answer").pack()
 
     async def ask(self, node: NodeId, question: Fields) -> Fields:
@@ -222,8 +220,6 @@ class Censuses:
             table, retained, run = self._state.vdis, self._retained.former_names(), self._backend.executor.run
             report = await run(lambda: Report(tallies, table, retained))
             taken = _Taken(await run(lambda: report.summary(view[1], silent)), report)
-        except OldMember as error:
-            taken = _Taken(Census("unsupported", str(error)))
         except RequestError as error:
             logger.info("the census begins again: %s", error)
             await anyio.sleep(RETRY_S)

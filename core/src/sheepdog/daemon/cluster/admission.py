@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any
 
 import cbor2
 
@@ -21,12 +21,17 @@ from sheepdog.daemon.vdi_table import VdiPicture
 from sheepdog.errors import ProtocolError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.disk_classes import NO_CLASSES
-from sheepdog.model.features import Feature, listed
+from sheepdog.model.features import ALWAYS_ON, Feature, listed
 from sheepdog.model.limits import VIDS
 from sheepdog.model.node import Node, VnodeMode
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.model.vid_bitmap import VidBitmap
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
+
+OLDER_MEMBER = (
+    "a member runs a release before 1.5, beside which this one cannot run; upgrade all hosts to 1.5 first, or stop the "
+    "cluster and upgrade them together"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,23 +94,10 @@ class DirectoryGuard:
         """:param on_purpose: the sheep gave up its membership."""
 
 
-class SavedVolumes(Protocol):
-    """The file in which a node saves its volume table, until the cluster has the feature ``metadata``."""
-
-    async def load(self) -> None:
-        """Reads what an earlier process has saved."""
-
-    def remembered(self) -> list[VdiState]:
-        """The volumes that ``load`` has found. They are returned only once."""
-
-    async def save(self) -> None:
-        """Writes the volume table to the file, or logs why it cannot."""
-
-
 class MetadataPort:
     """What the membership needs of the cluster's metadata; see ``daemon.metadata``. This one has none."""
 
-    async def greeting(self) -> tuple[int, ...]:
+    def greeting(self) -> tuple[int, ...]:
         """How new this sheep's copy is."""
         return ()
 
@@ -128,9 +120,6 @@ class MetadataPort:
         """The vids that are spent in the copy with which the waiting cluster would start. The table lacks that."""
         return ()
 
-    async def migrate(self) -> None:
-        """The feature ``metadata`` has just been switched on, and this sheep's copy has the new form."""
-
     async def begin(self, epoch: int) -> None:
         """The cluster is about to run in this epoch, and the stored copy says so."""
 
@@ -138,7 +127,7 @@ class MetadataPort:
         """Stores this sheep's copy, or logs why it cannot."""
 
     async def ensure_stored(self) -> None:
-        """As ``store``, if a change is acknowledged only when all members have stored it."""
+        """As ``store``, unless the file has all changes."""
 
 
 def strategy(auto: bool) -> str:
@@ -164,13 +153,20 @@ def adopt_configuration(state: SheepState, facts: ClusterFacts) -> None:
 
 
 def _feature_refusal(state: SheepState, members: Mapping[Any, Member], greeting: Greeting) -> str | None:
-    if unknown := state.needed_features - greeting.knows:
+    if not greeting.knows >= ALWAYS_ON:
+        return "this sheep runs a release before 1.5, which the cluster does not accept; upgrade the sheep"
+    if unknown := state.features.on - greeting.knows:
         return f"the cluster uses {listed(unknown)}, which this release does not know; upgrade the sheep"
     # After an outage, the joiner can be the first one to remember a feature.
     for member in members.values():
-        if member.admitted and (unknown := greeting.features.on - state.needed_features - member.greeting.knows):
+        if member.admitted and (unknown := greeting.features.on - state.features.on - member.greeting.knows):
             return f"the cluster uses {listed(unknown)}, which {member.node.id.text} does not know; upgrade it first"
     return None
+
+
+def explained(reason: str) -> str:
+    """A refusal for the joiner's log. An older member can only name the features that it lacks."""
+    return f"{OLDER_MEMBER} ({reason})" if Feature.SPENT_IDS in reason else reason
 
 
 def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) -> str | None:
@@ -198,7 +194,7 @@ def refusal(state: SheepState, members: Mapping[Any, Member], joiner: Member) ->
                 f"volumes with policy 0x{policy:02x} use {coding.text} in this cluster, but {theirs.text} on the "
                 "joining sheep"
             )
-        if greeting.installed and coding not in greeting.installed:
+        if coding not in greeting.installed:
             return f"volumes of this cluster need {missing(coding)}"
     for member in members.values():
         if member.admitted and not member.greeting.speaks & greeting.speaks:
@@ -245,8 +241,9 @@ class Transfer(ClusterFacts):
 
     def refusal(self, state: SheepState) -> str | None:
         """Why a joiner with that state must not adopt this one."""
-        needed = state.needed_features if state.ctime == self.ctime else frozenset()
-        if unknown := needed.union([Feature.THIN] if self.flags & ClusterFlag.THIN else []) - self.knows:
+        if not self.knows >= ALWAYS_ON:
+            return OLDER_MEMBER
+        if state.ctime == self.ctime and (unknown := state.features.on - self.knows):
             return f"the cluster uses {listed(unknown)}, which its oldest member does not know; upgrade that one first"
         return None
 

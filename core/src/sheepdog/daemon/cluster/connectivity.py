@@ -16,7 +16,6 @@ A host that was removed while it was down does not know that, and can be the fir
 connects to its revoked certificate, which is no broken path: the joiner ousts that host, and the others then refuse it.
 
 Any change of epoch or status ends a survey, on every member at the same place in the order. So a joiner needs no state.
-Sheep of release 1.1 and older do not report: while one is a member, no survey ends, and no member leaves.
 """
 
 from __future__ import annotations
@@ -68,7 +67,6 @@ class _Survey:
     round: int = ROLL_CALL
     broken: list[tuple[NodeId, NodeId]] = field(default_factory=list)
     voters: set[NodeId] = field(default_factory=set)
-    by_zone: bool = True  # release 1.3 ignores zones, and all members must reach the same result
 
 
 class Connectivity:
@@ -190,7 +188,7 @@ class Connectivity:
         votes = round_ == ROLL_CALL and (await self._membership.driver_words()).get("role") == "voter"
         while self._survey is survey:
             try:
-                await self._membership.sequencer.submit(
+                await self._membership.sequencer.submit(  # without ``by_zone``, release 1.5 would ignore the zones
                     REPORT, epoch=epoch, round=round_, votes=votes, silent=silent, by_zone=True
                 )
                 return
@@ -206,7 +204,6 @@ class Connectivity:
             return
         survey.broken += [(sender, node) for node in _nodes(fields.get("silent"))]
         survey.awaited.remove(sender)
-        survey.by_zone &= bool(messages.integer(fields, "by_zone"))
         if messages.integer(fields, "votes"):
             survey.voters.add(sender)
         if survey.awaited:
@@ -222,8 +219,7 @@ class Connectivity:
 
     def _conclude(self, survey: _Survey) -> None:
         members = [
-            Candidate(node.id, bool(node.space), node.id in survey.voters, node.zone if survey.by_zone else 0)
-            for node in self._state.members
+            Candidate(node.id, bool(node.space), node.id in survey.voters, node.zone) for node in self._state.members
         ]
         dropped = members_to_drop(members, survey.broken)
         if not dropped:

@@ -21,7 +21,6 @@ from sheepdog.daemon.cluster.admission import (
 )
 from sheepdog.daemon.cluster.epoch_log import EpochLog
 from sheepdog.daemon.cluster.session import SessionOwner
-from sheepdog.daemon.cluster.witness import witnessed
 from sheepdog.daemon.interfaces import Backend, PeerCaller
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, JoinRefused, TransportError
@@ -67,14 +66,10 @@ class Epochs(SessionOwner):
         if self.state.status is ClusterStatus.OK:
             return []
         here = {member.node.id for member in self.members()}
-        lacking = {one.node.id for one in self.members() if one.node.lacks_disks} if self._awaits_disks() else set()
+        lacking = {one.node.id for one in self.members() if one.node.lacks_disks}
         return [
             node.id for node in self.epoch_nodes if node.id not in here or (node.id in lacking and not node.lacks_disks)
         ]
-
-    def _awaits_disks(self) -> bool:
-        """All members must start the cluster at the same event, and release 1.4 does not wait for disks."""
-        return all(member.reports("awaits_disks") for member in self.members())
 
     def members(self) -> list[Member]:
         """Admitted members, oldest first."""
@@ -161,9 +156,7 @@ class Epochs(SessionOwner):
             else:
                 self._install_ring()
         elif not self.awaited() and not self.metadata.is_awaited():
-            if present != last or (
-                self._awaits_disks() and any(one.reports("disk_given_up") for one in self.members())
-            ):
+            if present != last or any(one.reports("disk_given_up") for one in self.members()):
                 await self.begin_epoch()
             else:
                 await self._resume()
@@ -197,7 +190,6 @@ class Epochs(SessionOwner):
         await self.metadata.begin(epoch)
         await self.log.write(epoch, ring.nodes, int(self._clock.time()), self.classes)
         await self._record_epoch(epoch)
-        await witnessed(self.log, epoch, old_ring, ring, self._witnesses)
         change()
         recover = partial(self._recover_from, old_ring)
         state.install(status=ClusterStatus.OK, epoch=epoch, members=self._nodes(), ring=ring, recover=recover)
@@ -207,10 +199,6 @@ class Epochs(SessionOwner):
         self._fetch_epochs()
         if self.oldest:
             self.send_soon(messages.STAMP, e=self.log.stamp())
-
-    def _witnesses(self) -> list[NodeId]:
-        others = [one for one in self.members() if not (self.gateway or one.greeting.records_epochs)]
-        return [one.node.id for one in others if one.greeting.witness and not self._is_leaving(one.node.id)]
 
     async def _resume(self) -> None:
         """Continues in the newest epoch, because exactly its members are back."""

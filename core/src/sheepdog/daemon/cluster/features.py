@@ -3,8 +3,6 @@
 A feature is switched on in the order of all changes, after every member has said that it knows it. From then on
 ``admission`` refuses releases that do not. Each greeting brings the features that the joiner remembers, so they are in
 force as soon as the first node that has heard of them starts after an outage.
-
-The members are asked directly, because release 1.1.0 drops what it does not know from the greetings that it passes on.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend, Spawn
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.errors import ConfigError, ProtocolError, RequestError, SheepdogError
-from sheepdog.model.features import KNOWN, Feature, FeatureSet, Versions, listed, node_version, unpack_names
+from sheepdog.model.features import ALWAYS_ON, KNOWN, Feature, FeatureSet, Versions, listed, node_version, unpack_names
 from sheepdog.model.health import Member
 from sheepdog.model.node import Node, NodeId
 from sheepdog.wire import commands
@@ -39,7 +37,7 @@ AskAll = Callable[[Sequence[Node]], Awaitable[list[Member]]]
 
 @dataclass(eq=False, repr=False)
 class Features:
-    """Serves ``versions`` and ``finish-upgrade``, and switches a feature on for its first use."""
+    """Serves ``versions`` and ``finish-upgrade``."""
 
     _state: SheepState
     _membership: Membership
@@ -59,29 +57,24 @@ class Features:
     async def versions(self) -> Versions:
         """Asks all members, in any status of the cluster."""
         nodes = sorted((member.node for member in self._membership.members()), key=lambda node: node.id)
-        return Versions.of(map(node_version, await self._ask_all(nodes)), self._state.needed_features)
+        return Versions.of(map(node_version, await self._ask_all(nodes)), self._state.features.on)
 
     async def require(self, feature: Feature) -> None:
-        """Switches the feature on, unless it is on already.
-
-        :raises RequestError: NO_SUPPORT, a member does not know it, or the operator has not confirmed the upgrade.
-        """
-        if feature in self._state.needed_features:
-            return
-        if feature not in self._state.features.allowed:
+        """:raises RequestError: NO_SUPPORT, the feature is off, because the operator has not finished the upgrade."""
+        if feature not in self._state.features.on:
             why = (
                 f"the feature '{feature}' is off, so that the cluster can still go back to its former release; "
                 "upgrade all nodes, and then run 'dog cluster finish-upgrade'"
             )
             raise RequestError(why, result=Result.NO_SUPPORT)
-        await self.enable([feature])
 
     async def check(self, names: Iterable[str]) -> None:
         """Checks that every member knows these features.
 
         :raises RequestError: NO_SUPPORT, one does not, or does not answer.
         """
-        nodes, wanted = (await self.versions()).nodes, set(names)
+        wanted = set(names) - ALWAYS_ON
+        nodes = (await self.versions()).nodes if wanted else ()
         if silent := [node.name for node in nodes if node.features is None]:
             raise RequestError(f"{listed(silent)} does not say which release it runs", result=Result.NO_SUPPORT)
         if old := [node.name for node in nodes if not wanted.issubset(node.features or ())]:
@@ -112,19 +105,12 @@ class Features:
         if messages.integer(fields, "epoch") != state.epoch or self._membership.has_joiners:
             raise RequestError("the members changed while they were asked; try again", result=Result.AGAIN)
         names = unpack_names(fields.get("names"))
-        migrates = Feature.METADATA in names - state.features.on
-        if migrates and not state.settings_complete:
-            raise RequestError("the members are still merging their settings; try again", result=Result.AGAIN)
         state.features = state.features.merged(FeatureSet(names))
-        if migrates:
-            await self._membership.metadata.migrate()
         logger.info("features are switched on: %s", listed(names))
         await self._save()
 
     def _restore(self, value: Any) -> None:  # Any: what CBOR carries
-        """A member of release 1.1.0 passes no features on, so what this sheep has stored stays."""
-        ctime, saved = self._saved
-        self._state.features = FeatureSet.unpack(value).merged(saved if ctime == self._state.ctime else FeatureSet())
+        self._state.features = FeatureSet.unpack(value)
 
     # ---- the file
 
@@ -140,7 +126,7 @@ class Features:
         if ctime == self._state.ctime:
             if unknown := found.on - KNOWN:
                 raise ConfigError(f"the cluster uses {listed(unknown)}, which this release does not know; upgrade it")
-            self._state.features, self._saved = found, (ctime, found)
+            self._state.features, self._saved = found.merged(FeatureSet()), (ctime, found)
 
     def _changed(self) -> None:
         state = self._state
@@ -150,7 +136,7 @@ class Features:
     async def _save(self) -> None:
         async with self._saving:
             ctime, features = record = self._state.ctime, self._state.features
-            if record == self._saved or not (any(features) or any(self._saved[1])):
+            if record == self._saved:
                 return
             data = json.dumps([ctime, features.pack()]).encode()
             try:

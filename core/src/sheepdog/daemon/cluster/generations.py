@@ -96,7 +96,6 @@ class Generations:
             ending=self._ending,
             grace_s=self._resume_after_s,
             restarted=self._restarted,
-            awaits_disks=True,
             disk_given_up=Finding.FEWER_DISKS in identity.found,
         )
 
@@ -160,7 +159,7 @@ class Generations:
     async def advance_all(self) -> None:
         """Before a shutdown, has every member report a new generation, and waits a limited time for them."""
         before = {node: report.generation for node, report in self.reports.members.items()}
-        if self._state.status is not ClusterStatus.OK or not self._all_understand():
+        if self._state.status is not ClusterStatus.OK:
             return
         with anyio.move_on_after(ALL_ADVANCE_S):
             await self._sequencer.submit(ADVANCE)
@@ -185,9 +184,6 @@ class Generations:
         state = self._state
         return self._serving and state.status is ClusterStatus.OK and self._reported != (state.epoch, self._activity())
 
-    def _all_understand(self) -> bool:
-        return all(node.id in self.reports.members for node in self._state.members)
-
     def _is_due(self) -> bool:
         return anyio.current_time() >= self._due_s and self._has_news()
 
@@ -198,9 +194,7 @@ class Generations:
         await self._save(activity)
         if self._failure:
             return  # the next period tries again
-        # A sheep of an older release logs a warning for every report, so it gets one for each epoch at most.
-        silent = not self._all_understand() and self._reported is not None and self._reported[0] == epoch
-        if silent or await self._tell():
+        if await self._tell():
             self._reported = (epoch, activity)
 
     async def _tell(self) -> bool:

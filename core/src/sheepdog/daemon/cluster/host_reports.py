@@ -29,10 +29,9 @@ class Report:
     :param former: the address under which the directory was used last, if that was another one.
     :param epoch: the newest epoch that the host took part in.
     :param lossy_epoch: the host has lost some of what it stored up to this epoch.
-    :param grace_s: its option ``--resume-after``; 0 without it. Release 1.3 has another key for it, so a cluster with
-        both releases waits for all members: that release neither records its epochs nor looks at the records.
+    :param grace_s: its option ``--resume-after``; 0 without it.
     :param restarted: this is the first session of its process, and the process before was stopped in order.
-    :param awaits_disks: its release knows that a member without its disks is not back yet (``Epochs.awaited``).
+    :param awaits_disks: is always set. Release 1.5 would otherwise not wait for the disks of any member.
     :param disk_given_up: it joins with fewer disks than it had, which needs a new epoch.
     """
 
@@ -49,7 +48,7 @@ class Report:
     ending: str = LEFT
     grace_s: int = 0
     restarted: bool = False
-    awaits_disks: bool = False
+    awaits_disks: bool = True
     disk_given_up: bool = False
 
     def pack(self) -> Fields:
@@ -57,7 +56,7 @@ class Report:
 
     @classmethod
     def unpack(cls, packed: Any) -> Report | None:  # Any: what CBOR carries
-        """The report; ``None`` if it is malformed, or absent as with a sheep of an older release."""
+        """The report; ``None`` if it is malformed."""
         if not isinstance(packed, dict):
             return None
         values = {row.name: packed[row.name] for row in fields(cls) if row.name in packed}

@@ -21,10 +21,10 @@ from sheepdog.contracts.services import Services
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.admission import (
     Member,
-    SavedVolumes,
     Transfer,
     adopt_configuration,
     configuration,
+    explained,
     refusal,
 )
 from sheepdog.daemon.cluster.epochs import Epochs
@@ -39,6 +39,7 @@ from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import JoinRefused
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus, mode_flag
 from sheepdog.model.disk_classes import NO_CLASSES
+from sheepdog.model.features import ALWAYS_ON
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import Ring
 from sheepdog.model.vacancies import NO_VACANCIES
@@ -61,7 +62,6 @@ class Joining(Epochs):
         peers: PeerCaller,
         sequencer: Sequencer,
         services: Services,
-        known: SavedVolumes,
         *,
         auto_vnodes: bool,
     ) -> None:
@@ -74,7 +74,6 @@ class Joining(Epochs):
         self._fetching: anyio.CancelScope
         self._transport, proof = services.transport, services.transport.proof
         self._speaks = messages.PLAIN if proof is None else messages.TLS | (0 if proof.needed else messages.PLAIN)
-        self.known = known
         self.on_unfinished: list[Callable[[tuple[Any, ...]], None]] = []  # get the unfinished volumes of a joiner
         self._peers = peers
         self._extras: dict[str, tuple[Export, Restore]] = {}
@@ -153,7 +152,7 @@ class Joining(Epochs):
         if member is not None:
             self._change(replace(member, refused=True))
             if member.node.id == self.state.me.id:
-                self._refusal = messages.text(fields, "why")
+                self._refusal = explained(messages.text(fields, "why"))
                 logger.error("%s", self._refusal)
                 logger.error("failed to join Sheepdog")
         self._decide()
@@ -179,7 +178,7 @@ class Joining(Epochs):
         state.flags = mode_flag(state.mode) | (ClusterFlag.AUTO_VNODES if self.auto_vnodes else ClusterFlag(0))
         state.recovery_disabled = False
         # Use the whole inventory, although only a part may have been sent.
-        me = replace(me, inventory=(*me.inventory, *inventory(self.state.vdis)[0], *self.known.remembered()))
+        me = replace(me, inventory=(*me.inventory, *inventory(self.state.vdis)[0]))
         state.vdis.clear()
         self.epoch_nodes, self.classes = (), NO_CLASSES
         self.sequencer.restore([])
@@ -270,7 +269,8 @@ class Joining(Epochs):
         self.sequencer.restore(transfer.claims)
         for name, (_, restore) in self._extras.items():
             restore(transfer.extras.get(name))
-        state.vdis.drop_strangers({member.node.id for member in self.members()})
+        if self.rejoin_with_features():
+            return
         if transfer.status is ClusterStatus.OK:
             await self._start_serving(transfer.before_nodes, transfer.epoch, advanced=transfer.advanced)
             await self.metadata.ensure_stored()
@@ -283,6 +283,16 @@ class Joining(Epochs):
         self.send_soon(messages.READY)
         self._fetch_epochs()
         logger.info("joined: epoch=%d status=%s members=%d", state.epoch, state.status.name, len(state.members))
+
+    def rejoin_with_features(self) -> bool:
+        """Ends the session after this event if a cluster of release 1.5 has features off, and returns whether it has.
+
+        Its members switch on those in a greeting of their own cluster, which this sheep can send from now on.
+        """
+        if lacks := not self.state.features.on >= ALWAYS_ON:
+            logger.info("the cluster has features off; joining again to switch them on")
+            self._give_up = True
+        return lacks
 
     def _recover_after_join(self, transfer: Transfer) -> None:
         if transfer.status is not ClusterStatus.OK:

@@ -23,21 +23,18 @@ from sheepdog.contracts.cluster import ClusterDriver, Delivered, Event, Joined, 
 from sheepdog.contracts.services import Services
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.absence import Absence
-from sheepdog.daemon.cluster.admission import (
-    Member,
-    SavedVolumes,
-    configuration,
-)
+from sheepdog.daemon.cluster.admission import Member, configuration
 from sheepdog.daemon.cluster.failed_changes import FailedChanges
 from sheepdog.daemon.cluster.joining import Joining
 from sheepdog.daemon.cluster.local_volumes import inventory, local_states
 from sheepdog.daemon.cluster.messages import Greeting
 from sheepdog.daemon.cluster.sequencer import Sequencer
 from sheepdog.daemon.interfaces import Backend, Lifecycle, PeerCaller
-from sheepdog.daemon.schemes import Coding, unpack_record
+from sheepdog.daemon.schemes import Coding
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
+from sheepdog.model.features import FeatureSet
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER
@@ -57,7 +54,6 @@ class Membership(Joining):
         sequencer: Sequencer,
         lifecycle: Lifecycle,
         services: Services,
-        known: SavedVolumes,
         *,
         auto_vnodes: bool,
         witness: bool,
@@ -68,10 +64,12 @@ class Membership(Joining):
         :param witness: this gateway is a witness.
         :param coders: the redundancy plugins that this sheep has.
         """
-        super().__init__(state, driver, backend, peers, sequencer, services, known, auto_vnodes=auto_vnodes)
+        super().__init__(state, driver, backend, peers, sequencer, services, auto_vnodes=auto_vnodes)
         self.witness = witness
         self._coders = coders
-        self.loaders = [self.known.load]  # read more of the base directory, once the cluster is known
+        self.loaders: list[
+            Callable[[], Awaitable[None]]
+        ] = []  # read more of the base directory, once the cluster is known
         self.before_join: Callable[[], Awaitable[None]] = checkpoint  # may change ``state.me``
         self._lifecycle = lifecycle
         self._random = services.random
@@ -137,7 +135,7 @@ class Membership(Joining):
         if not self.state.lacks_disks:
             await self.mark_stale()
         self._nonce = self._random.getrandbits(64)  # tells one join from the next
-        metadata, server = await self.metadata.greeting(), await self.own_server()
+        metadata, server = self.metadata.greeting(), await self.own_server()
         states, unfinished = inventory(self.state.vdis)
         first, *others = messages.inventory_chunks(states)
         greeting = replace(self._greeting(first, unfinished, complete=not others), metadata=metadata, server=server)
@@ -154,8 +152,6 @@ class Membership(Joining):
         _, stored = await self.log.last_with_disks()
         if not state.me.lacks_disks:
             state.me = replace(state.me, drain_zones=0 if stored is None else stored.drain_zones)
-        data = await self._backend.executor.run(self._backend.storedir.read_codings)
-        state.codings.update(unpack_record(data, state.ctime))
         await self.load_volumes()
         for load in self.loaders:
             await load()
@@ -185,7 +181,7 @@ class Membership(Joining):
             unfinished=tuple(unfinished),
             complete=complete,
             codings=dict(state.codings),
-            features=state.features,
+            features=state.features.merged(FeatureSet()),
             installed=self._coders,
             speaks=self._speaks,
             directory=self.guard.greeting(),

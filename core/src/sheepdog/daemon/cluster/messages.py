@@ -146,10 +146,7 @@ def unpack_records(fields: Mapping[str, Any], key: str) -> tuple[Node, ...]:
 
 
 def pack_state(state: VdiState) -> list[Any]:
-    """One volume state; the lock is left out if there is none, and the name if it is unknown.
-
-    A sheep of release 0.1.0 takes what follows the six numbers for a lock if it is a byte string, and skips the rest.
-    """
+    """One volume state; the lock is left out if there is none, and the name if it is unknown."""
     fields: list[Any] = [
         state.vid,
         state.copies,
@@ -237,7 +234,7 @@ class ClusterFacts:
     store: str = ""
     recovery_disabled: bool = False
     classes: ClassMap = NO_CLASSES  # of ``epoch``
-    knows: frozenset[str] = KNOWN  # the features of the sender's release; none up to 1.1.0
+    knows: frozenset[str] = KNOWN  # the features of the sender's release
 
     def packed_facts(self) -> Fields:
         """These fields by their keys in a payload."""
@@ -288,13 +285,12 @@ class Greeting(ClusterFacts):
     unfinished: tuple[Any, ...] = field(default=())  # half-done volumes: their own form, see Vdis
     complete: bool = True  # False: INVENTORY messages with the rest follow
     codings: Mapping[int, Coding] = field(default_factory=dict)  # what policy bytes mean where it was formatted
-    installed: tuple[Coding, ...] = ()  # redundancy plugins; nothing from sheep of 0.1.0
+    installed: tuple[Coding, ...] = ()  # redundancy plugins
     speaks: int = PLAIN  # how other hosts may talk to it
     directory: Fields = field(default_factory=dict)  # identity and generations: their own form, see Generations
     features: FeatureSet = field(default_factory=FeatureSet)  # of the cluster that it was formatted in
     metadata: tuple[int, ...] = ()  # how new its copy is: its own form, see OrderedSettings
     witness: bool = False
-    records_epochs: bool = True  # its release calls ``ClusterSession.record_epoch``; not up to 1.3
     server: str | None = None  # its address among the driver's built-in servers: empty for none, ``None`` if unknown
 
     def pack(self) -> bytes:
@@ -320,7 +316,7 @@ class Greeting(ClusterFacts):
                 "features": self.features.pack(),
                 "meta": list(self.metadata),
                 "witness": self.witness,
-                "records": self.records_epochs,
+                "records": True,  # release 1.5 would otherwise wait until a witness has stored each epoch
                 "server": self.server,
                 "coders": [list(coding) for coding in self.installed],
             }
@@ -351,7 +347,6 @@ class Greeting(ClusterFacts):
             features=FeatureSet.unpack(fields.get("features")),
             metadata=tuple(number for number in sequence(fields, "meta") if isinstance(number, int)),
             witness=bool(integer(fields, "witness")),
-            records_epochs=bool(integer(fields, "records")),
             server=None if fields.get("server") is None else text(fields, "server"),
         )
 

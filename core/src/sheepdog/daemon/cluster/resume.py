@@ -128,7 +128,7 @@ class Resume:
         for member in self._membership.members():
             report = self._reports.members.get(member.node.id)
             if report is None or not report.grace_s:
-                return f"{member.node.id.text} runs without --resume-after, or runs a release before 1.4"
+                return f"{member.node.id.text} runs without --resume-after"
             reports[member.node.id] = report
         census = Census(reason="the hosts are still counting their objects")
         with anyio.move_on_after(COUNT_S):
@@ -172,7 +172,7 @@ class Resume:
         voters = (await self._membership.driver_words()).get("voters")
         if not voters:
             return "with this cluster driver the absent hosts may have continued alone and have newer data"
-        # A voter takes part in Raft before its sheep has joined. A sheep of an older release does not say if it votes.
+        # A voter takes part in Raft before its sheep has joined. One that cannot tell its address counts as a voter.
         voters = voters.split(",")
         if 2 * sum(member.greeting.server in (None, *voters) for member in self._membership.members()) <= len(voters):
             return "the present hosts are no majority of the raft voters, and the others may know a later epoch"

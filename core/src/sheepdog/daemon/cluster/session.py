@@ -224,10 +224,6 @@ class SessionOwner(ABC):
         """See ``ClusterDriver.detection_s``."""
         return self._driver.detection_s
 
-    def _is_leaving(self, node: NodeId) -> bool:
-        """Whether its ``Left`` waits to be handled."""
-        return any(isinstance(event, Left) and event.node.id == node for event in self._queue)
-
     def _tick(self) -> None:
         progress, self._progress = self._progress, anyio.Event()
         progress.set()

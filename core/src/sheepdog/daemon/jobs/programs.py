@@ -6,7 +6,6 @@ failed, unless it reports to another sheep afterwards. The answer to a report sa
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -42,12 +41,7 @@ class _Report:
 
 def is_program_of(job: Mapping[str, Any], volume: str) -> bool:  # Any: what CBOR carries
     """Whether a job of a health report is that of a program which works on the volume."""
-    if job.get("kind", PROGRAM) != PROGRAM:
-        return False
-    if (volumes := job.get("volumes")) is not None:
-        return reported_names([volume])[0] in volumes
-    # Programs that were written for release 1.3 give only a description, such as "backup of web to ...".
-    return bool(re.search(rf"\b(of|to) {re.escape(volume)}( (to|from) |$)", job["what"]))
+    return job["kind"] == PROGRAM and reported_names([volume])[0] in (job.get("volumes") or ())
 
 
 class ProgramJobs(Kind):
@@ -87,7 +81,7 @@ class ProgramJobs(Kind):
             command.what, command.who, began, command.unit, command.done, command.total, heard, command.volumes
         )
         if command.ended:
-            if outcome in (DONE, FAILED, CANCELLED):  # a program of release 1.2 does not say
+            if outcome in (DONE, FAILED, CANCELLED):
                 await self._record(number, job, Outcome(outcome, command.reason))
             self._jobs.pop(number, None)
             return {}

@@ -201,18 +201,15 @@ class Holdings:
         await self._settings.change_in_batches(stale)
         self._records_kept, self._swept_bytes = total - len(stale), written
 
-    # ---- clusters of earlier releases
+    # ---- clusters that were formatted before tenants had records
 
     async def adopt(self, scope: Scope) -> None:
-        """Gives records to what is in the scope, if an earlier release may have made it for the tenant.
-
-        That is repeated until the upgrade is finished, because older members store no records. It takes the lock.
-        """
-        features, mark = self._state.features, hashlib.sha256(scope.key.encode()).hexdigest()[:32].encode()
-        if Feature.TENANTS in features.allowed or mark in self._settings.of(TENANT_ADOPTED):
+        """Gives records to what is in the scope, if the tenant may have made it without them. Takes the lock."""
+        mark = hashlib.sha256(scope.key.encode()).hexdigest()[:32].encode()
+        if Feature.TENANTS in self._state.features.allowed or mark in self._settings.of(TENANT_ADOPTED):
             return
         async with self._vdis.sequencer.exclusive():
-            complete, records = Feature.TENANTS in features.on, []
+            complete, records = True, []
             for entry in await self._retained_in(scope):
                 texts = {one: entry.setting(one) for one in _ADOPTED}
                 records += self._adopted(entry.id, entry.size_bytes, texts)

@@ -14,8 +14,7 @@ from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.jobs.runner import Runner
 from sheepdog.daemon.management.status import fitting, wait_s
 from sheepdog.errors import InvalidParameters, RequestError
-from sheepdog.model.features import Feature
-from sheepdog.model.health import RELEASED_JOB_FIELDS, job_of
+from sheepdog.model.health import job_of
 from sheepdog.model.jobs import CANCELLED, DONE, FAILED, OF_A_NODE, POSTPONED, JobRecord, Outcome
 from sheepdog.wire import commands
 from sheepdog.wire.results import Result
@@ -33,9 +32,6 @@ class JobCommands:
         await anyio.sleep(wait_s(command.wait))
         await self._vdis.settings.complete()
         found, only = await self._unfinished(), command.job
-        if not command.outcomes:  # a client of release 1.2 refuses other fields
-            released = [{key: job[key] for key in ("id", *RELEASED_JOB_FIELDS)} for job in found.values()]
-            return {"jobs": fitting(released)}
         records = dict(self._runner.records.all)
         if only:
             found = {only: job} if (job := found.get(only) or await self._other(only)) else {}
@@ -44,8 +40,7 @@ class JobCommands:
                 found[number] = await self._other(number) or _row(number, records[number])
         for number in found.keys() & records.keys():
             found[number]["target"] = records[number].target
-        exact = all(Feature.METADATA in member.greeting.knows for member in self._vdis.membership.members())
-        return {"jobs": fitting([*found.values()]), "exact": exact}
+        return {"jobs": fitting([*found.values()]), "exact": True}  # clients of release 1.5 read that
 
     async def _unfinished(self) -> dict[str, Fields]:
         found, runner = {key: job._asdict() for key, job in (await self._overview.jobs()).items()}, self._runner

@@ -156,7 +156,6 @@ class SchemeSwitch:
         # The switch is durable before this member can learn that the old shards may go.
         self._vdis.settings.record()
         await self._vdis.settings.ensure_stored()
-        await self._vdis.membership.known.save()
 
     async def record_all(self) -> None:
         """Completes the records of moves that ended right after a switch, for example by a deletion.

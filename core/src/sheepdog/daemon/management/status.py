@@ -59,8 +59,6 @@ class Status:
         runner = state.vdis.going[vid].runner if vid in state.vdis.going else state.me.id
         if self._vdis.deletions.is_postponed(vid):
             return {"left": True, "cancelled": POSTPONED}
-        if command.wait is None:  # as dog of release 1.1 asks
-            return {"left": True}
         if reason := self._vdis.deletions.failure(vid):
             return {"left": True, "failure": reason}
         if runner != state.me.id and not command.here:

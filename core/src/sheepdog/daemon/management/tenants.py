@@ -23,7 +23,6 @@ from sheepdog.daemon.catalog.conditional_commands import expectations
 from sheepdog.daemon.catalog.deletions import to_delete
 from sheepdog.daemon.catalog.interface import ListedVdi
 from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.cluster.sequencer import ClusterLock, guarded
 from sheepdog.daemon.jobs.runner import Runner
@@ -43,7 +42,6 @@ from sheepdog.errors import (
     VdiNotFound,
 )
 from sheepdog.management.errors import NotPermitted
-from sheepdog.model.features import Feature
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.scopes import Scope
 from sheepdog.model.settings import (
@@ -57,7 +55,7 @@ from sheepdog.model.settings import (
     Change,
 )
 from sheepdog.model.temporary_snapshots import is_temporary
-from sheepdog.model.tokens import Token, has_terms, unpack_token, valid_token
+from sheepdog.model.tokens import Token, unpack_token, valid_token
 from sheepdog.model.vdi_lookup import LookupOutcome
 from sheepdog.toolkit import permits
 from sheepdog.toolkit.volume_info import decode_name
@@ -85,7 +83,6 @@ class Tenants:
     _inheritance: Inheritance
     _rules: ModuleRules
     _runner: Runner
-    _features: Features
     _clock: Clock
 
     def __post_init__(self) -> None:
@@ -176,19 +173,13 @@ class Tenants:
             new = unpack_token("", change.text)
             if new is not None and caller is not None and caller.expires and not new.is_expired(caller.expires):
                 raise NotPermitted("a token that expires cannot create one that is valid for longer")
-            if new is not None and has_terms(new):
-                await self._features.require(Feature.TENANTS)
-            if new is not None and new.share:
-                await self._features.require(Feature.SHARES)
-
-    # ---- commands of their own
 
     async def _quota(self, command: commands.Quota) -> Fields:
         await self._settings.complete()
         return {"held": await self._holdings.held_bytes(Scope.unpack(command.scope))}
 
     async def _supported(self, command: commands.Tenants) -> Fields:
-        """Does nothing. An older node, which would ignore the restrictions of the next command, does not know it."""
+        """Does nothing. Clients of release 1.5 ask whether the node supports tenants."""
         return {}
 
     # ---- queries
@@ -319,7 +310,6 @@ class Tenants:
         changes, reviews = requested_changes(command.changes), self._rules.reviews
         if any(one.subject not in reviews for one in changes):
             raise NotPermitted(WHOLE_CLUSTER)
-        await self._features.require(Feature.TENANTS)
         async with self._vdis.sequencer.exclusive() as lock:
             stored: list[Change] = []
             for review in dict.fromkeys(reviews[one.subject] for one in changes):

@@ -4,7 +4,7 @@ A byte is recorded once, as an ordered change, before the first volume with it i
 plugin then. The oldest member records the bytes of volumes that are older than the record. A joiner with another plugin
 for a byte, or without the plugin, is refused (``admission.py``).
 
-The record is a table of the metadata. Without that feature, each node keeps it in the file ``redundancy``.
+The record is a table of the metadata.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from typing import Any
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.membership import Membership
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.interfaces import Backend, Spawn
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.metadata.settings import Settings
-from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, pack_codings, pack_record, unpack_codings
+from sheepdog.daemon.schemes import Coding, Schemes, codings_of_rows, pack_codings, row_of_coding, unpack_codings
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ConfigError, InvalidParameters, SheepdogError
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.policy import UNIT_SHIFT, CopyPolicy
 from sheepdog.model.settings import CODING
@@ -42,12 +41,10 @@ class Codings:
     _schemes: Schemes
     _membership: Membership
     _settings: Settings
-    _backend: Backend
     _spawn: Spawn
 
     def __post_init__(self) -> None:
         self._sequencer = sequencer = self._membership.sequencer
-        self._saved: tuple[int, dict[int, Coding]] = (0, {})
         self._membership.extra("codings", lambda: pack_codings(self._state.codings), self._restore)
         sequencer.register(CODED, self._apply)
         self._settings.recorded.append(self)
@@ -73,7 +70,7 @@ class Codings:
         if not policy or policy in self._state.codings:
             return known
         for member in self._membership.members():
-            if member.greeting.installed and known not in member.greeting.installed:
+            if known not in member.greeting.installed:
                 raise InvalidParameters(f"{member.node.id.text} does not have the redundancy plugin {known.text}")
         await self._sequencer.submit(
             CODED, ctime=self._state.ctime, policy=policy, plugin=known.plugin, form=known.form
@@ -82,7 +79,7 @@ class Codings:
 
     def with_unit(self, wanted: CopyPolicy) -> CopyPolicy:
         """That redundancy as new volumes and moves get it: with a stripe unit, if cluster and plugin have those."""
-        if wanted.policy and self._state.thin and Feature.STRIPE_UNITS in self._state.features.on:
+        if wanted.policy and self._state.thin:
             with suppress(ConfigError):  # ``bind`` reports it
                 if self._schemes(wanted.policy, wanted.copies).with_unit(1 << UNIT_SHIFT) is not None:
                     return replace(wanted, unit_shift=UNIT_SHIFT)
@@ -101,7 +98,6 @@ class Codings:
         # The plugin is durable before a shard is written with it.
         self._settings.record()
         await self._settings.ensure_stored()
-        await self._save()
 
     def _restore(self, value: Any) -> None:  # Any: what CBOR carries
         self._state.codings.clear()
@@ -112,7 +108,7 @@ class Codings:
         self._state.codings.update(codings_of_rows(self._settings.stored(CODING)))
 
     def edits(self) -> list[Edit]:
-        rows = ((b"%x" % policy, f"{one.plugin} {one.form}") for policy, one in sorted(self._state.codings.items()))
+        rows = (row_of_coding(policy, one) for policy, one in sorted(self._state.codings.items()))
         return [(CODING, key, text) for key, text in rows if text != self._settings.text(CODING, key)]
 
     def resume(self) -> None:
@@ -122,11 +118,9 @@ class Codings:
 
     def _changed(self) -> None:
         state = self._state
-        if state.status is ClusterStatus.OK and not state.joining:
-            if not self._settings.is_ordered and self._saved != (state.ctime, state.codings):
-                self._spawn(self._save)
-            if self._membership.oldest and state.vdis.policies - state.codings.keys() - {0}:
-                self._spawn(self._take_up)
+        is_ours = state.status is ClusterStatus.OK and not state.joining and self._membership.oldest
+        if is_ours and state.vdis.policies - state.codings.keys() - {0}:
+            self._spawn(self._take_up)
 
     async def _take_up(self) -> None:
         for policy in sorted(self._state.vdis.policies - self._state.codings.keys() - {0}):
@@ -136,11 +130,3 @@ class Codings:
                 logger.error("volumes cannot be used: %s", error)
             except SheepdogError as error:
                 logger.info("the plugin for policy=0x%02x is not recorded yet: %s", policy, error)
-
-    async def _save(self) -> None:
-        state = self._state
-        if self._settings.is_ordered or self._saved == (state.ctime, state.codings):
-            return
-        record = state.ctime, dict(state.codings)
-        await self._backend.executor.run(lambda: self._backend.storedir.write_codings(pack_record(*record)))
-        self._saved = record

@@ -1,4 +1,4 @@
-"""Keeps the tables of a cluster that has the feature ``metadata``: one order of changes, one position, no merging.
+"""Keeps the tables of the cluster: one order of changes, one position, no merging.
 
 While the cluster runs, every member applies the same changes to its copy, and a node that joins takes the cluster's
 copy in place of its own. After an outage, the first node brings its copy, and each greeting states a position. The
@@ -22,10 +22,9 @@ from sheepdog.daemon.metadata.log import Log
 from sheepdog.daemon.metadata.rows import START, Position, Row, Rows, unpack_position, unpack_rows
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ProtocolError, SheepdogError
-from sheepdog.model.features import Feature
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import OF_VOLUMES, batches_by
-from sheepdog.toolkit.settings_view import Edit, Key, Setting, View
+from sheepdog.toolkit.settings_view import Edit, Setting, View
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +44,7 @@ class OrderedSettings:
         self._rows = Rows()  # replicated
         self.own, self._own_ctime, self._intact = self._rows, 0, False  # the last copy that was in force here
         self._arriving: dict[NodeId, list[Row]] = {}  # replicated
-        self._sending = self._inherited = False
+        self._sending = False
         self.in_force = False  # replicated
         membership.sequencer.register(COPY, self._apply_copy)
         membership.on_left(self._member_left)
@@ -93,21 +92,11 @@ class OrderedSettings:
 
     # ---- the file
 
-    async def load(self) -> bool:
-        """Reads this node's copy, and returns whether it has one."""
+    async def load(self) -> None:
+        """Reads this node's copy, if it has one."""
         stored = await self._log.read(self._state.ctime)
         if stored is not None:
             (self.own, self._intact), self._own_ctime = stored, self._state.ctime
-        return stored is not None
-
-    @property
-    def has_copy(self) -> bool:
-        return self._own_ctime == self._state.ctime and not self._inherited
-
-    def inherit(self, settings: Iterable[tuple[Key, Setting]], position: Position) -> None:
-        """Makes a copy of the file ``settings``, in case another member has migrated just before an outage."""
-        self.own, self._own_ctime = Rows.migrated(settings, position), self._state.ctime
-        self._inherited, self._intact = True, False
 
     @property
     def saved(self) -> bool:
@@ -127,16 +116,15 @@ class OrderedSettings:
         """The position of this node's copy, and whether that has all that was acknowledged up to then."""
         return (*self.own.position, self._intact) if self._own_ctime == self._state.ctime else ()
 
-    def start_with(self, rows: Rows) -> None:
-        """The cluster was formatted, or has switched the feature on."""
-        self._rows, self._arriving = rows, {}
+    def start_empty(self) -> None:
+        """The cluster was formatted."""
+        self._rows, self._arriving = Rows(), {}
         self.enforce()
 
     def enforce(self) -> None:
         """Puts the cluster's copy in force, in place of this node's own."""
         self.own, self._own_ctime, self._intact = self._rows, self._state.ctime, True
         self._state.settings_complete = self.in_force = True
-        self._inherited = False
         self._view.replace(self._rows.settings())
 
     def begin(self, epoch: int) -> None:
@@ -157,7 +145,7 @@ class OrderedSettings:
 
     def newer(self) -> NodeId | None:
         """The member for whose copy the cluster waits."""
-        if self.in_force or Feature.METADATA not in self._state.features.on:
+        if self.in_force:
             return None
         best = max(self._offers(), key=lambda offer: (offer[0].rank, *offer[1:]), default=None)
         return best[2] if best and best[0].rank > self._rows.position.rank else None
@@ -222,19 +210,20 @@ class OrderedSettings:
         }
 
     def restore(self, value: Fields | None) -> None:
-        """:param value: what ``export`` made; ``None`` if this node is the first member, or the feature is off."""
-        self.in_force = False
-        if value is None:
-            self._rows, self._arriving = Rows(), {}
-            return
-        self._rows = Rows(unpack_position(value.get("position")), unpack_rows(value.get("rows")))
-        self._arriving = {NodeId.unpack(node): list(unpack_rows(rows)) for node, rows in value.get("arriving", ())}
-        if value.get("in_force"):
+        """:param value: what ``export`` made; ``None`` if this node is the first member."""
+        self._rows, self._arriving = Rows(), {}
+        if value is not None:
+            self._rows = Rows(unpack_position(value.get("position")), unpack_rows(value.get("rows")))
+            self._arriving = {NodeId.unpack(node): list(unpack_rows(rows)) for node, rows in value.get("arriving", ())}
+        if value is not None and value.get("in_force"):
             self.enforce()
+        else:
+            self._state.settings_complete = self.in_force = False
+            self._view.replace(())
 
     def _admitted(self, node: NodeId, _: object) -> None:
         """The first member makes its own copy the cluster's, without a broadcast."""
-        if node == self._state.me.id and self.has_copy:
+        if node == self._state.me.id and self._own_ctime == self._state.ctime:
             self._rows = self.own
 
 

@@ -74,16 +74,6 @@ class Rows:
         self._written: list[Row] = []
         self.replay(rows)
 
-    @classmethod
-    def migrated(cls, settings: Iterable[tuple[Key, Setting]], position: Position) -> Rows:
-        """The same settings, with their versions."""
-        rows, first = cls(position), (TRASHED, TRASHED_SETTING, IDENTITY)
-        for key, setting in sorted(settings, key=lambda one: ((*first, one[0][0]).index(one[0][0]), one[0])):
-            if setting.text is not None:
-                rows.put(key, setting)
-        rows.take_written()
-        return rows
-
     def replay(self, rows: Iterable[Row]) -> None:
         """Stores rows that ``all`` or ``take_written`` has returned."""
         for table, key, version, text in rows:

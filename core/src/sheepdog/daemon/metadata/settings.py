@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Protocol
 
 import anyio
 
@@ -26,10 +26,8 @@ from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.metadata import reserve
 from sheepdog.daemon.metadata.changes import unpack_changes
 from sheepdog.daemon.metadata.ordered import OrderedSettings
-from sheepdog.daemon.metadata.rows import Position, Rows
-from sheepdog.daemon.state import OK, SheepState
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, InvalidParameters, PayloadTooLarge, RequestError, SheepdogError
-from sheepdog.model.features import Feature, FeatureSet
 from sheepdog.model.modules import install_advice, module_of
 from sheepdog.model.node import NodeId
 from sheepdog.model.ownership import is_made_by_tenant
@@ -51,7 +49,7 @@ from sheepdog.model.settings import (
     batches,
 )
 from sheepdog.model.spent_ids import SpentIds
-from sheepdog.toolkit.settings_view import Edit, Key, Setting, Written, size_of
+from sheepdog.toolkit.settings_view import Edit, Setting, Written, size_of
 from sheepdog.toolkit.volume_info import decode_name
 from sheepdog.wire.results import Result
 
@@ -77,37 +75,6 @@ class Recorded(Protocol):
         """The rows have come into force after an outage. The state takes from them what it lacks."""
 
 
-class FormerSettings(Protocol):
-    """Keeps the rows as release 1.2 does, until the cluster has the feature ``metadata``."""
-
-    newest: int
-    """The highest version of any row."""
-
-    def put(self, edits: Iterable[Edit]) -> None:
-        """Applies the edits, which all get the same new version."""
-
-    def volume_gone(self, name: bytes, more: Sequence[Edit]) -> None:
-        """Removes the rows of the volume, and applies ``more``."""
-
-    def volume_renamed(self, name: bytes, target: bytes, more: Sequence[Edit]) -> None:
-        """Moves the rows of the volume to its new name, and applies ``more``."""
-
-    def trashed_text(self, identity: str, subject: str) -> str | None:
-        """See ``Settings.trashed_text``."""
-
-    def reset(self) -> None:
-        """Forgets all rows, because the cluster was formatted."""
-
-    async def save(self) -> None:
-        """Writes the rows to this node's file."""
-
-    async def read_file(self) -> list[tuple[Key, Setting]]:
-        """The rows in this node's file."""
-
-    async def remove_files(self) -> None:
-        """Removes the files that the file ``metadata`` has replaced."""
-
-
 class Settings(MetadataPort):
     """The settings as one node has them."""
 
@@ -117,18 +84,12 @@ class Settings(MetadataPort):
         membership: Membership,
         barrier: Barrier,
         ordered: OrderedSettings,
-        merged: FormerSettings,
         spawn: Spawn,
         modules: Container[str],
     ) -> None:
-        """
-        :param ordered: keeps the rows in a cluster that has the feature ``metadata``.
-        :param merged: keeps them until then.
-        :param modules: the names of the modules that this node has.
-        """
+        """:param modules: the names of the modules that this node has."""
         self._state = state
         self._sequencer = membership.sequencer
-        self._members = membership.members
         self._barrier = barrier
         self.bytes_max = TOTAL_BYTES_MAX
         """The room for all settings, without the reserve."""
@@ -138,7 +99,6 @@ class Settings(MetadataPort):
         self._view = state.settings
         self.recorded: list[Recorded] = []
         self._ordered = ordered
-        self._merged = merged
         self.of: Callable[[str], Mapping[bytes, Setting]] = self._view.of
         """All settings of a subject, by name."""
         self.text: Callable[[str, bytes], str | None] = self._view.text
@@ -146,23 +106,9 @@ class Settings(MetadataPort):
         self.present_name = self._view.present_name
         self._modules = modules
         membership.metadata = self
-        membership.loaders.append(self._load)
-        membership.extra("metadata", self._export, self._restore)
+        membership.loaders.append(ordered.load)
+        membership.extra("metadata", ordered.export, ordered.restore)
         membership.sequencer.register(SET, self._apply_set)
-
-    @property
-    def is_ordered(self) -> bool:
-        """The cluster has the feature ``metadata``."""
-        return Feature.METADATA in self._state.features.on
-
-    @property
-    def _active(self) -> OrderedSettings | FormerSettings:
-        return self._ordered if self.is_ordered else self._merged
-
-    @property
-    def _all_know_shares(self) -> bool:
-        """Whether every member applies changes by the rules of release 1.4. All members decide this alike."""
-        return all(Feature.SHARES in member.greeting.knows for member in self._members())
 
     # ---- reads
 
@@ -197,7 +143,7 @@ class Settings(MetadataPort):
 
     def trashed_text(self, identity: str, subject: str) -> str | None:
         """A setting of the volume in the trash that has this id."""
-        return self._active.trashed_text(identity, subject)
+        return self._ordered.trashed_text(identity, subject)
 
     def stored(self, subject: str) -> dict[bytes, str]:
         """The texts in this node's own copy, which need not be in force. They may be outdated."""
@@ -212,7 +158,9 @@ class Settings(MetadataPort):
             while not self._state.settings_complete:
                 await anyio.sleep(0.05)
             return
-        raise ClusterUnavailable("the cluster is starting, and its members have not merged their settings; try again")
+        raise ClusterUnavailable(
+            "the cluster is starting, and its members have not agreed on their settings; try again"
+        )
 
     async def current(self) -> None:
         """Waits until this sheep has every change that was acknowledged, which one that was frozen may lack.
@@ -228,13 +176,13 @@ class Settings(MetadataPort):
     # ---- changes
 
     async def change(self, changes: Sequence[Change]) -> None:
-        """Applies all changes or none, and stores them on this node, or with ``metadata`` on all members.
+        """Applies all changes or none, and stores them on all members.
 
         :raises RequestError: AGAIN if one has another version by now than was expected.
         :raises InvalidParameters: something is too long, or there are too many.
         """
         await self.change_even_if_full(changes)
-        await self._active.save()
+        await self._ordered.save()
 
     async def change_even_if_full(self, changes: Sequence[Change]) -> None:
         """As ``change``, but only logs it if this sheep cannot store its file. The other members store theirs."""
@@ -247,15 +195,13 @@ class Settings(MetadataPort):
                 raise InvalidParameters(f"{change.text!r:.80} is not UTF-8, which this operation needs") from None
             if len(change.name) > NAME_BYTES_MAX or length > TEXT_BYTES_MAX:
                 raise InvalidParameters(f"a setting has at most {TEXT_BYTES_MAX} bytes, its name {NAME_BYTES_MAX}")
-        await self.complete()  # else a file that is merged later could have higher versions
+        await self.complete()
         part = await reserve.reserve_for(changes, self._view, self.essential)
         try:
             await self._sequencer.submit(SET, ctime=self._state.ctime, changes=list(map(list, changes)), reserve=part)
         except PayloadTooLarge:
             raise InvalidParameters(f"one change of settings is limited to {CHANGE_BYTES_MAX} bytes") from None
-        if not self.is_ordered:
-            await self.store()
-        elif not await self._barrier.wait():
+        if not await self._barrier.wait():
             raise ClusterUnavailable("the change is in force, but a member has not confirmed it; repeat the command")
 
     async def change_in_batches(self, changes: Iterable[Change]) -> None:
@@ -269,9 +215,7 @@ class Settings(MetadataPort):
         A failure is only logged, because the other members have them too.
         """
         try:
-            await self._active.save()
-            if self._ordered.in_force:
-                await self._merged.remove_files()
+            await self._ordered.save()
         except SheepdogError as error:
             logger.warning("cannot store the settings of the cluster: %s", error)
 
@@ -291,21 +235,21 @@ class Settings(MetadataPort):
             total += size_of(change.subject, change.name, change.text)
             total -= size_of(change.subject, change.name, now.text if now else None)
         if total > max(self.bytes_max, self._view.size_bytes):
-            part = min(messages.integer(fields, "reserve"), reserve.ALL) if self._all_know_shares else reserve.NONE
+            part = min(messages.integer(fields, "reserve"), reserve.ALL)
             if total > self.bytes_max + self.bytes_max // 8 * part:
                 raise InvalidParameters(f"the settings of the cluster are limited to {self.bytes_max >> 20} MiB")
         with self._keeping_selectors(*(change.name for change in changes if change.subject == IDENTITY)):
-            self._active.put([(change.subject, change.name, change.text) for change in changes])
+            self._ordered.put([(change.subject, change.name, change.text) for change in changes])
         self._spawn(self.store)
 
     @contextmanager
     def _keeping_selectors(self, *names: bytes) -> Iterator[None]:
         """The block moves the rows of volumes with these names. Schedules that only have the same name stay."""
         keys = [(subject, name) for name in names if is_selector(name) for subject in (SCHEDULE, SCHEDULE + RUN)]
-        before = {key: self.text(*key) for key in keys} if keys and self._all_know_shares else {}
+        before = {key: self.text(*key) for key in keys}
         yield
         if edits := [(*key, text) for key, text in before.items() if text != self.text(*key)]:
-            self._active.put(edits)
+            self._ordered.put(edits)
 
     def record(self) -> None:
         """Writes the recorded state into its rows. The position always advances, so it stays equal on all members."""
@@ -320,13 +264,13 @@ class Settings(MetadataPort):
     def volume_gone(self, name: bytes) -> None:
         """Removes the settings of a deleted volume. Every member calls this at the same point in the order."""
         with self._keeping_selectors(name):
-            self._active.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
+            self._ordered.volume_gone(name, [(FORMER, old, None) for old in self.former_names(name)])
         self._spawn(self.store)
 
     def volume_made(self, name: bytes) -> None:
         """As ``volume_gone``, for a new volume. Its name no longer leads to a renamed one."""
         if name in self.of(FORMER):
-            self._active.put([(FORMER, name, None)])
+            self._ordered.put([(FORMER, name, None)])
             self._spawn(self.store)
 
     def volume_renamed(self, name: bytes, target: bytes, numbers: str) -> None:
@@ -340,10 +284,10 @@ class Settings(MetadataPort):
         if target in self.of(FORMER):
             more.append((FORMER, target, None))
         more += [(RENAMED, target, numbers), (RENAMED, name, None), (RENAMING, name, None)]
-        if is_selector(name) and not is_selector(target) and self._all_know_shares:
+        if is_selector(name) and not is_selector(target):
             more += [(subject, target, self.text(subject, target)) for subject in (SCHEDULE, SCHEDULE + RUN)]
         with self._keeping_selectors(name, target):
-            self._active.volume_renamed(name, target, more)
+            self._ordered.volume_renamed(name, target, more)
         self._spawn(self.store)
 
     def former_names(self, name: bytes) -> list[bytes]:
@@ -353,28 +297,11 @@ class Settings(MetadataPort):
 
     def reset(self) -> None:
         """The cluster was formatted, and has its new identity and features."""
-        self._merged.reset()
-        self._ordered.restore(None)
-        if self.is_ordered:
-            self._ordered.start_with(Rows())
-
-    async def migrate(self) -> None:
-        """The feature has just been switched on. All members turn the same settings into the same rows."""
-        position = Position(self._state.epoch, 1, self._merged.newest)
-        self._ordered.start_with(Rows.migrated(self._view.items(), position))
-        self.record()
-        await self.store()
+        self._ordered.start_empty()
 
     # ---- for the membership
 
-    async def _load(self) -> None:
-        if await self._ordered.load():
-            self._state.features = self._state.features.merged(FeatureSet(frozenset([str(Feature.METADATA)])))
-
-    async def greeting(self) -> tuple[int, ...]:
-        if not self._ordered.has_copy and self._state.ctime and (former := await self._merged.read_file()):
-            newest = max(setting.version for _, setting in former)
-            self._ordered.inherit(former, Position(self._state.epoch, 0, newest))
+    def greeting(self) -> tuple[int, ...]:
         return self._ordered.greeting()
 
     def supersedes(self, greeting: Greeting) -> bool | None:
@@ -384,28 +311,19 @@ class Settings(MetadataPort):
         return self._ordered.newer() is not None
 
     def is_current(self) -> bool:
-        return not self.is_ordered or self._ordered.is_current()
+        return self._ordered.is_current()
 
     def pending_spent(self) -> Container[int]:
         return SpentIds.of_rows(self._ordered.pending(SPENT))
 
     async def begin(self, epoch: int) -> None:
-        if self.is_ordered:
-            if self._state.status is OK and not self._ordered.in_force:
-                await self.migrate()  # a joiner has brought the feature, which only it had stored before an outage
-            resumes = not self._ordered.in_force
-            self._ordered.begin(epoch)
-            for part in self.recorded if resumes else ():
-                part.resume()
-            self.record()
-            await self.store()
+        resumes = not self._ordered.in_force
+        self._ordered.begin(epoch)
+        for part in self.recorded if resumes else ():
+            part.resume()
+        self.record()
+        await self.store()
 
     async def ensure_stored(self) -> None:
         if not self._ordered.saved:
             await self.store()
-
-    def _export(self) -> Fields | None:
-        return self._ordered.export() if self.is_ordered else None
-
-    def _restore(self, value: Any) -> None:  # Any: what CBOR carries
-        self._ordered.restore(value if isinstance(value, dict) else None)

@@ -27,7 +27,6 @@ from typing import Any, TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
-from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.primary import Primary
 from sheepdog.daemon.objects.queues import Done
@@ -39,7 +38,6 @@ from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import NodeId
-from sheepdog.wire.header import Response
 from sheepdog.wire.peer_messages import ShardCopy, ShardRead
 from sheepdog.wire.results import Result
 
@@ -65,16 +63,12 @@ class Copying:
         self._primary = primary
         self._striped = striped
         self._peers = peers
-        self._unable: set[NodeId] = set()  # sheep of a release without COPY_SHARD; cleared with each ring
-        self._ring = state.ring
 
     # ---- as the primary
 
     def possible(self, source: int, placement: Placement) -> bool:
         """Whether each node can copy its shard from that of ``source``, and the source is read-only."""
-        if self._ring is not self._state.ring:
-            self._ring, self._unable = self._state.ring, set()
-        if not is_data(source) or self._placer.writable(source) or not self._unable.isdisjoint(placement.others):
+        if not is_data(source) or self._placer.writable(source):
             return False
         of_source = self._placer.placement(source)
         return (
@@ -90,7 +84,7 @@ class Copying:
         )
 
     def carries(self, data: Buffer, placement: Placement) -> bool:
-        """Whether a write can share the round trip and the flush of the copy. Releases up to 1.1.0 would ignore it."""
+        """Whether a write can share the round trip and the flush of the copy."""
         return self._state.thin and placement.identical and len(data) <= INLINE_BYTES_MAX
 
     def create_now(
@@ -147,15 +141,8 @@ class Copying:
                     oid, source, summary, placement.copies, placement.policy, index, fan.sequence,
                     self._primary.divergent.low_water, write,
                 )  # fmt: skip
-                answered = partial(self._answered, node, fan)
-                self._peers.link(node).request(message, self._state.epoch, answered, patient=True)
+                self._peers.link(node).request(message, self._state.epoch, fan.answered, patient=True)
         self._make(oid, source, placement.index, summary, write, self._state.me.id, placement, lambda: True, fan.stored)
-
-    def _answered(self, node: NodeId, fan: FanOut, response: Response) -> None:
-        if response.result == Result.INVALID_PARMS:
-            self._unable.add(node)
-            response = Response(Result.EIO)
-        fan.answered(response)
 
     # ---- as a replica node
 

@@ -94,15 +94,8 @@ class _Discard:
         primary, placement = self._discards.primary, self._placement
         if not placement.identical:
             self._discards.striped.discard_now(self._oid, offset, length, placement, self._discarded)
-            return
-
-        def answered(result: int) -> None:
-            if result == Result.INVALID_PARMS:  # a node of an older release does not know discards
-                primary.write_now(self._oid, offset, bytes(length), placement, self._discarded)
-            else:
-                self._discarded(result)
-
-        primary.discard_now(self._oid, offset, length, placement, answered)
+        else:
+            primary.discard_now(self._oid, offset, length, placement, self._discarded)
 
     def _discarded(self, result: int) -> None:
         if result or not is_data(self._oid) or index_of(self._oid) >= MAP_ENTRIES:

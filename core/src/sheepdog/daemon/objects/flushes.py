@@ -54,7 +54,6 @@ class View:
     epoch: int
     stops: int  # how often this sheep had stopped serving
     verifiers: dict[NodeId, int]  # of the storage nodes that have a cache
-    complete: bool  # no member is of a release without write-back volumes
 
 
 _Waiting: TypeAlias = list[tuple[bytes | None, Client | None, Done]]  # with the volume to report losses of
@@ -96,10 +95,8 @@ class Flushes:
         """The view under which a write to a replicated object may be cached; ``None`` if it must be durable."""
         if not is_data(oid) or self._name(vid_of(oid)) not in self._state.cached_volumes:
             return None
-        view = self._view
-        if view is None:
-            self._view_wanted = True
-        return view if view is not None and view.complete else None
+        self._view_wanted |= self._view is None
+        return self._view
 
     def cached(self, oid: int, view: View, nodes: tuple[NodeId, ...]) -> None:
         """Records a write that these nodes may have cached. It is called before the write is acknowledged."""
@@ -152,13 +149,8 @@ class Flushes:
         """One attempt of a round."""
         state, stops, epoch, known = self._state, self._stops, self._state.epoch, self._view
         verifiers: dict[NodeId, int] = {}
-        old: list[NodeId] = []
 
         def answered(node: NodeId, one: Callable[[int], None], response: Response) -> None:
-            if response.result == Result.INVALID_PARMS:
-                old.append(node)  # it makes every write durable
-                one(0)
-                return
             if not response.result and (verifier := CacheFlush.verifier_of(response)):
                 verifiers[node] = verifier
             one(response.result)
@@ -169,14 +161,13 @@ class Flushes:
                 done(result)
                 return
             if known is None:
-                self._view = View(epoch, stops, verifiers, not old)
+                self._view = View(epoch, stops, verifiers)
             elif known.verifiers != verifiers:  # a node has restarted within the epoch, which counts as a stop
                 self._stops += 1
                 self._view = None
             self._check(verifiers, done)
 
-        # Gateways without a store are asked once, because one of an old release would ignore its clients' flushes.
-        nodes = [node.id for node in state.ring.nodes] if known is None else list(known.verifiers)
+        nodes = [node.id for node in state.ring.with_disks] if known is None else list(known.verifiers)
         one = collect(len(nodes), flushed)
         for node in nodes:
             if node != state.me.id:

@@ -2,8 +2,7 @@
 
 The path is that of a single removal: from the gateway to the object's primary, through the object's queue there, and
 to all its nodes. Each step has one batch under way, and collects the next one meanwhile. A removal can be repeated, so
-whatever goes wrong with a batch, its objects take the single path, which has the rules for retries and resyncs. That
-also serves old nodes.
+whatever goes wrong with a batch, its objects take the single path, which has the rules for retries and resyncs.
 
 A batch does not mark its objects as possibly divergent. If a crash leaves some of their replicas, no client reads
 those, and the sweep removes them (``recovery.run.sweep``).

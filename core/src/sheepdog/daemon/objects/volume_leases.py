@@ -10,8 +10,8 @@ objects (``leases``). A volume lease stands for those leases, and adds no rule o
 * After many exceptions, or when another lease is asked for, the primary revokes the whole lease. The lessee waits for
   its writes, and then for a response from every node. Until it has answered, the rule above stays in force.
 
-On the wire, the id of the volume's inode takes the place of the object. Earlier releases refuse that. A clone's
-overlays have leases of their own, so the tables here are by *owner*, the upper half of an object id.
+On the wire, the id of the volume's inode takes the place of the object. A clone's overlays have leases of their own,
+so the tables here are by *owner*, the upper half of an object id.
 """
 
 from __future__ import annotations

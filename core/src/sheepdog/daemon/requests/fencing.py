@@ -111,8 +111,6 @@ class Fences:
             self._peers.link(primary).send(request, lambda response: self._made(client, primary, response.result))
 
     def _made(self, client: Client, primary: NodeId, result: int) -> None:
-        if result == Result.INVALID_PARMS:
-            result = 0  # an older release without fences, during a rolling upgrade
         if not result:
             client.fenced.add(primary)
         for done in self._waiting.pop((client, primary)):

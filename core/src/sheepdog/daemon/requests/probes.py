@@ -1,8 +1,8 @@
 """Finds out whether the data path to another sheep works.
 
-A probe is one request that any sheep answers at once, in any status. An older release refuses it, which proves the path
-just as well. Probes overlap, each over a new connection, so that one lost packet or one connection in TCP backoff
-decides nothing. They are larger than a jumbo frame, so a path that passes only small packets counts as broken.
+A probe is one request that any sheep answers at once, in any status. Probes overlap, each over a new connection, so
+that one lost packet or one connection in TCP backoff decides nothing. They are larger than a jumbo frame, so a path
+that passes only small packets counts as broken.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import anyio
 from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.dispatch import Dispatcher
 from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.state import OK, SheepState
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NODE_ID_BYTES, NodeId
 from sheepdog.wire.extensions import PROBE, PROBE_BACK
@@ -27,7 +27,7 @@ from sheepdog.wire.results import Result
 AGAIN_S = 0.5  # between the starts of two probes
 BACK_S = 2.0  # for the probes that a sheep sends on request
 PADDING = bytes(16 << 10)
-_ANSWER = Struct("<?3xQQ")  # whether the cluster runs, which release 1.3 asks for, and the work so far
+_ANSWER = Struct("<4xQQ")  # the work so far
 
 
 class Contact(NamedTuple):
@@ -92,13 +92,13 @@ class Probes:
     async def timed(self, node: NodeId, *, flush: bool) -> tuple[str, int, int]:
         """One probe over the usual connection. Returns the node's slowest disk, and its ``work``.
 
-        :param flush: the node flushes its disks first. An older release does not.
+        :param flush: the node flushes its disks first.
         :raises TransportError: no answer.
         """
         if node == self._state.me.id:
             return await self._flush() if flush and self._flush else "", *self._work()
         response = await self._peers.call(node, Request(PROBE, body=PADDING, variant=bytes([flush])))
-        _, requests, guest_bytes = _ANSWER.unpack_from(response.variant.ljust(_ANSWER.size, b"\0"))
+        requests, guest_bytes = _ANSWER.unpack_from(response.variant.ljust(_ANSWER.size, b"\0"))
         return os.fsdecode(bytes(response.body)), requests, guest_bytes
 
     async def contact(self, node: NodeId) -> Contact | None:
@@ -109,8 +109,6 @@ class Probes:
                 response = await self._call_afresh(node, request)
             except TransportError:
                 return None
-            if response.result == Result.INVALID_PARMS:
-                return Contact(True)  # an older release
             body = bytes(response.body)
             members = (NodeId.unpack(body[at : at + NODE_ID_BYTES]) for at in range(0, len(body), NODE_ID_BYTES))
             return Contact(not response.result, tuple(members), bool(response.variant[0]))
@@ -118,7 +116,7 @@ class Probes:
 
     def _answer(self, connection: ClientConnection, request: Request) -> None:
         def reply(disk: str = "") -> None:
-            connection.reply(request, 0, _ANSWER.pack(self._state.status is OK, *self._work()), os.fsencode(disk))
+            connection.reply(request, 0, _ANSWER.pack(*self._work()), os.fsencode(disk))
 
         async def reply_after(flush: Callable[[], Awaitable[str]]) -> None:
             disk = await flush()

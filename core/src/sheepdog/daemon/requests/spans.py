@@ -1,6 +1,6 @@
 """Traces a sample of requests across sheep, for front ends that export traces (``contracts.traces``).
 
-The other sheep must learn which trace a request belongs to, in a form that older releases accept. So the trace is
+The other sheep must learn which trace a request belongs to, and the header has no field for that. So the trace is
 encoded in the request's id, which the sender chooses and the receiver only returns. Ordinary requests between sheep
 have ids below ``TRACED``. Higher ids contain the number of a trace and that of a hop in it. From these, both sides
 derive the same ids for the trace and for the sender's span.

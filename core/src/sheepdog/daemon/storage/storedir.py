@@ -69,7 +69,7 @@ CREATE_CLUSTER_FAILED = "failed to create sheepdog cluster"
 UPGRADE_HINT = "use '-u' option to upgrade sheep store"
 UPGRADE_OFF_LINE = "sheep does not convert store layouts; use 'dog upgrade' for files of older releases"
 
-_CONFIG, _KNOWN_VOLUMES = "config", "volumes.known"
+_CONFIG = "config"
 _EPOCH_COPY = re.compile(r"epoch-([0-9]{8,10})", re.ASCII)
 _NODE_CONFIG_BYTES = 16
 
@@ -212,7 +212,7 @@ class StoreDirectory:
 
         :raises ConfigError: they cannot be made, or a file is inaccessible. Later readers would take it for lost.
         """
-        names = (*PARSERS, _METADATA, _KNOWN_VOLUMES, "sums/state", COPIES, f"{COPIES}/{_METADATA}")
+        names = (*PARSERS, _METADATA, "sums/state", COPIES, f"{COPIES}/{_METADATA}")
         names += tuple(map(_epoch_name, self.epochs()))
         check_access((os.path.join(self.base, name) for name in names), os.O_RDONLY)
         for name in ("epoch", "obj"):
@@ -273,7 +273,7 @@ class StoreDirectory:
 
     def read_epoch(self, epoch: int) -> EpochRecord | None:
         """One epoch file; ``None`` when it is missing or damaged."""
-        raw = self._read_replaceable(_epoch_name(epoch))
+        raw = self.read_replaceable(_epoch_name(epoch))
         if not raw.strip(b"\0"):  # zeros would pass for a record
             return None
         try:
@@ -297,56 +297,15 @@ class StoreDirectory:
         if doomed:
             sync_directory(self._epochs)
 
-    # ---- the volumes this node has heard of
-
-    def read_known_volumes(self) -> bytes:
-        """The data of ``write_known_volumes``, or no bytes if there is none. A crash may have cut off its end."""
-        return self._read_replaceable(_KNOWN_VOLUMES)
-
-    def write_known_volumes(self, data: bytes, *, more: bool) -> None:
-        """Appends ``data`` to the file (``more``), or replaces the file with it."""
-        if not more:
-            self._write(_KNOWN_VOLUMES, data)
-            return
-        path = os.path.join(self.base, _KNOWN_VOLUMES)
-        try:
-            with open(path, "ab") as file:
-                file.write(data)
-        except OSError as error:
-            raise ConfigError(f"cannot write {path}: {error.strerror}") from error
-
-    # ---- what policy bytes mean
-
-    def read_codings(self) -> bytes:
-        """The data of ``write_codings``, or no bytes if there is none."""
-        return self._read_replaceable("redundancy")
-
-    def write_codings(self, data: bytes) -> None:
-        """Replaces the file ``redundancy``."""
-        self._write("redundancy", data)
+    # ---- the features
 
     def read_features(self) -> bytes:
         """The data of ``write_features``, or no bytes if there is none."""
-        return self._read_replaceable("features")
+        return self.read_replaceable("features")
 
     def write_features(self, data: bytes) -> None:
         """Replaces the file ``features``."""
         self._write("features", data)
-
-    def read_settings(self) -> bytes:
-        """The data of ``write_settings``, or no bytes if there is none."""
-        return self._read_replaceable("settings")
-
-    def write_settings(self, data: bytes) -> None:
-        """Replaces the file ``settings``."""
-        self._write("settings", data)
-
-    def remove_settings(self) -> None:
-        """Removes the files of ``write_settings``, ``write_codings`` and ``write_known_volumes``."""
-        for name in ("settings", "redundancy", _KNOWN_VOLUMES):
-            with suppress(OSError):  # the next start tries again
-                remove_copy(self.base, name)
-                remove_path(os.path.join(self.base, name))
 
     # ---- the metadata
 
@@ -387,7 +346,7 @@ class StoreDirectory:
                 raise inaccessible(error, error.filename or os.path.join(self.base, name)) from error
             raise ConfigError(f"cannot read {os.path.join(self.base, name)}: {error.strerror}") from error
 
-    def _read_replaceable(self, name: str) -> bytes:
+    def read_replaceable(self, name: str) -> bytes:
         """Reads a file whose content the other members also have. An error must not stop the node or the cluster."""
         try:
             return self._read(name) or b""

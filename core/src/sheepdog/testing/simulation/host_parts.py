@@ -71,7 +71,7 @@ class SimulatedStoreDirectory:
         self._mode = mode
         self._config: bytes | None = None
         self._epochs: dict[int, bytes] = {}
-        self._known_volumes = self._codings = self._settings = self._features = self._metadata = b""
+        self._features = self._metadata = b""
 
     def reserved_bytes(self, disk: str) -> int:
         return 0
@@ -97,38 +97,17 @@ class SimulatedStoreDirectory:
     def remove_epochs(self, after: int = 0) -> None:
         self._epochs = {epoch: data for epoch, data in self._epochs.items() if epoch <= after}
 
-    def read_known_volumes(self) -> bytes:
-        return self._known_volumes
-
-    def read_codings(self) -> bytes:
-        return self._codings
-
-    def write_codings(self, data: bytes) -> None:
-        self._codings = data
-
     def read_features(self) -> bytes:
         return self._features
 
     def write_features(self, data: bytes) -> None:
         self._features = data
 
-    def read_settings(self) -> bytes:
-        return self._settings
-
-    def write_settings(self, data: bytes) -> None:
-        self._settings = data
-
-    def remove_settings(self) -> None:
-        self._settings = self._codings = self._known_volumes = b""
-
     def read_metadata(self) -> list[bytes]:
         return [self._metadata]
 
     def write_metadata(self, data: bytes, *, more: bool) -> None:
         self._metadata = self._metadata + data if more else data
-
-    def write_known_volumes(self, data: bytes, *, more: bool) -> None:
-        self._known_volumes = self._known_volumes + data if more else data
 
 
 class SimulatedNotes(Notes):

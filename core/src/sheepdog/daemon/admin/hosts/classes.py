@@ -17,14 +17,12 @@ from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.admin.room import Room
 from sheepdog.daemon.catalog.vdi import Vdis
 from sheepdog.daemon.cluster.coverage import class_widths
-from sheepdog.daemon.cluster.features import Features
 from sheepdog.daemon.cluster.messages import Fields
 from sheepdog.daemon.interfaces import Backend
 from sheepdog.errors import InvalidParameters, RequestError
 from sheepdog.model.capacity import FULL, SpacePlan, shares
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ANY, CLASSES_MAX, MOVED_MAX, ClassMap, Move, class_name
-from sheepdog.model.features import Feature
 from sheepdog.model.jobs import BY_OPERATOR, REPLACED
 from sheepdog.model.node import NodeId
 from sheepdog.model.plural import plural
@@ -50,7 +48,6 @@ class DiskClasses:
     _surveyor: Surveyor
     _backend: Backend
     _room: Room
-    _features: Features
 
     def __post_init__(self) -> None:
         self._state = self._vdis.state
@@ -180,7 +177,6 @@ class DiskClasses:
 
     async def _change(self, make: Callable[[Survey], Awaitable[ClassMap]]) -> None:
         self._check_cluster()
-        await self._features.require(Feature.DISK_CLASSES)
         for left in reversed(range(ATTEMPTS)):
             survey = await self._surveyor.survey()
             classes = await make(survey)

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(eq=False, repr=False)
 class HostRows:
-    """Keeps this node's row up to date. A cluster without the feature ``metadata`` has no rows."""
+    """Keeps this node's row up to date."""
 
     _state: SheepState
     _membership: Membership
@@ -48,7 +48,7 @@ class HostRows:
 
     def _is_due(self) -> bool:
         me, settings = self._state.me.id, self._settings
-        if not (settings.is_ordered and self._state.serving) or me.text.encode() in settings.of(REMOVED):
+        if not self._state.serving or me.text.encode() in settings.of(REMOVED):
             return False
         return not self.of(me).id or self.of(me) != self._wanted()
 

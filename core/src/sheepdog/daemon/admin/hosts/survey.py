@@ -85,7 +85,7 @@ class Surveyor:
         return Survey(epoch, ring, health)
 
     async def counted_survey(self) -> Survey:
-        """A survey with a fresh census. That has no count while a member runs an older release.
+        """A survey with a fresh census.
 
         :raises RequestError: AGAIN, the census is not ready.
         """

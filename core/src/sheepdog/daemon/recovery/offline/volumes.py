@@ -85,7 +85,7 @@ class OfflineVolumes:
         newest = Rows()
         for directory in (source.node.directory for source in reversed(ages.sources) if source.node.ctime):
             with suppress(ConfigError):
-                codings |= unpack_record(directory.read_codings(), ages.ctime)
+                codings |= unpack_record(directory.read_replaceable("redundancy"), ages.ctime)
                 for stored in filter(None, (log.unpack(data, ages.ctime) for data in directory.read_metadata())):
                     newest = max(newest, stored.rows, key=lambda rows: rows.position.rank)
                     codings |= codings_of_rows(stored.rows.texts(CODING))

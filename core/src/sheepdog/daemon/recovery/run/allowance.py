@@ -115,7 +115,7 @@ class Allowances:
         self._turn = 0
 
     def lowest(self) -> int:
-        """The lowest rate in the latest answers. Starts a new poll if one is due. Older releases do not answer."""
+        """The lowest rate in the latest answers. Starts a new poll if one is due."""
         now = self._clock.monotonic()
         if now >= self._ask_at:
             self._ask_at = float("inf")

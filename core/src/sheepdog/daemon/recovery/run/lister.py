@@ -1,8 +1,7 @@
 """Asks the members which objects they have, and works out which shards are missing here.
 
 In a thin cluster a member answers with its inventory, which has a bitmap for each group of objects. Only the objects
-that are not live here are then looked at one by one. Members of a classic cluster or of an older release list every
-object.
+that are not live here are then looked at one by one. Members of a classic cluster list every object.
 """
 
 from __future__ import annotations
@@ -191,7 +190,7 @@ class Lister(Part):
         return reduce(Listed.add, lists, Listed()) if len(lists) == len(nodes) else None
 
     async def _inventory(self, node: NodeId, epoch: int) -> Listed | None:
-        """As ``_list``; ``None`` also in a classic cluster, or if the node runs an older release."""
+        """As ``_list``; ``None`` also in a classic cluster."""
         if not self._state.thin:
             return None
         found, after, own = Listed(), 0, node == self._state.me.id
@@ -199,9 +198,7 @@ class Lister(Part):
         while self._state.epoch == epoch:
             try:
                 answer = await self._ask(node, ObjectsQuery(epoch, number, after))
-            except SheepdogError as error:
-                if error.result == Result.INVALID_PARMS:
-                    return None
+            except SheepdogError:
                 answer = {}
             if "epoch" in answer and not own:
                 self._met(node, answer["epoch"])

@@ -73,7 +73,7 @@ def find(store: LocalStore, key: ShardKey, epoch: int | None, *, was_torn: bool)
 
 
 def as_found(data: Buffer) -> Checksums:
-    """Stands for this content among the checksums of a block, in a form that release 1.4 can pass on.
+    """Stands for this content among the checksums of a block, in the form of such checksums.
 
     Neither entry matches the content, so they prove nothing by themselves. Each is the inverse of the other.
     """

@@ -106,7 +106,7 @@ class BlockCopier(Part):
                 return
             if answer["busy"]:
                 self._pace.source_busy()
-            reserved = answer.get("reserved") or [True] * len(keys)  # release 1.4 does not say
+            reserved = messages.sequence(answer, "reserved")
             for key, runs, is_reserved in zip(keys, messages.sequence(answer, "runs"), reserved, strict=True):
                 if runs is not None:
                     objects[key.oid].may_be_reserved |= is_reserved

@@ -53,7 +53,6 @@ K = TypeVar("K")
 Done: TypeAlias = Callable[[int], None]
 InspectAll: TypeAlias = Callable[[int, Placement], Awaitable[Mapping[NodeId, Inspection]]]
 
-PUSH_BYTES_MAX = 16 << 20  # releases up to 1.2 push larger objects in pieces
 TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives only if it gets the whole shard
 
 
@@ -249,14 +248,13 @@ class Resyncer(Part):
         """The nodes with a more trustworthy replica than ours, if ours has no checksums or is ``unproven``.
 
         Each replica has all acknowledged writes, but ours may also have been damaged on its disk. A replica with
-        checksums wins. If none has any, a majority wins, except for objects that older releases push in pieces, because
-        an interrupted push can leave the same incomplete replica on the other nodes.
+        checksums wins. If none has any, a majority wins.
         """
         right = tuple(node for node, inspection in inspections.items() if inspection.verdict is Verdict.RIGHT)
         if oid in self._unproven:
             unverified = (node for node, inspection in inspections.items() if inspection.verdict is Verdict.UNKNOWN)
             return tuple(node for node in (*right, *unverified) if node != self._state.me.id)
-        if not right and not is_sparse(oid) and placement.object_bytes <= PUSH_BYTES_MAX:
+        if not right and not is_sparse(oid):
             best = best_of(inspections)
             right = tuple(node for node, inspection in inspections.items() if inspection.digest == best)
         if self._state.me.id in right or len({inspections[node].digest for node in right}) != 1:

@@ -171,7 +171,7 @@ class VersionServer(Part):
         progress = self._shared.progress
         if progress.ctime != self._state.ctime:
             return Result.NO_OBJ, b"", b""
-        body = cbor2.dumps(progress.clean_epoch_of)  # an older release leaves no room for it
+        body = cbor2.dumps(progress.clean_epoch_of)
         variant = VERSION.pack(progress.clean_epoch, 0, 0, 0, 0, 0, 0)
         return 0, variant, body if len(body) <= request.data_length else b""
 

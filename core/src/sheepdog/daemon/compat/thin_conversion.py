@@ -24,7 +24,7 @@ from sheepdog.daemon.metadata.settings import Settings
 from sheepdog.daemon.requests.decoding import sized
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError
-from sheepdog.model.features import KNOWN, Feature
+from sheepdog.model.features import KNOWN
 from sheepdog.model.jobs import DONE, Outcome
 from sheepdog.model.node import NodeId
 from sheepdog.model.settings import JOB
@@ -101,7 +101,7 @@ class Conversion(Kind):
         try:
             if not self._state.thin:
                 await self._check_plugins()
-            await self._features.enable([Feature.THIN] if self._state.thin else KNOWN)
+            await self._features.enable(() if self._state.thin else KNOWN)
         except RequestError as error:
             return {"refused": str(error)}
         async with self._membership.sequencer.exclusive() as lock:  # no snapshot is half done
