@@ -235,8 +235,7 @@ def test_total_outage(renamed, setup):
             await trio.sleep(0.001)
         request = Request(Op.WRITE_OBJ, oid=data_oid(scene.vid, 0), body=OLD)
 
-        # A classic cluster starts before it has merged its settings.
-        assert scene.sheep(3).state.may_write(scene.vid, "") == (setup == "classic")
+        assert not scene.sheep(3).state.may_write(scene.vid, "")
         assert (await zombie.request(request)).result == Result.NOT_ATTACHED
         assert await scene.read() == {b"1"}
         await guest.write(data_oid(scene.vid, 0), 0, NEW)

@@ -190,8 +190,11 @@ BATCHES = {"guests": 2, "objects": 2, "blocks": 48, "snapshots": 1, "gather_s": 
 @pytest.mark.parametrize("faults", [broken_connections, mixed], ids=lambda faults: faults.__name__)
 def test_write_batches(faults, seed):
     """Writes that guests send together travel together, with and without flushes, and nothing is lost by it."""
-    with reaching(PeerPool, "broadcast", lambda pool, links, epoch, batch: len(batch) > 1):
-        simulate(seed, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2))
+    with reaching(PeerPool, "broadcast", lambda pool, links, epoch, batch: len(batch) > 1) as reached:
+        for tried in until(reached, seed):
+            simulate(
+                tried, lambda simulation: crowded(simulation, faults, gateways=1, **BATCHES), nosync=bool(seed % 2)
+            )
 
 
 @pytest.mark.slow

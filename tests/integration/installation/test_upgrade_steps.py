@@ -16,6 +16,7 @@ REMEDY = "chown -R sheepdog"  # only for those who have changed the modes of all
 # What the operator types for each command of the page, or None if the text only mentions it.
 TYPED = {
     "dog vdi drive": "{} web01",
+    "dog vdi delete web01@monday": None,
     "dog cluster degraded-writes on": "{}",
     "chmod o-rwx": f"{{}} {REPOSITORY}",
     REMEDY: f"{{}} {REPOSITORY}",
