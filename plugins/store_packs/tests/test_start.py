@@ -1,8 +1,11 @@
 """What the start of a thin node makes of data and of a write log that were damaged after ``kill -9``."""
 
+import errno
 import os
 import shutil
 from contextlib import closing, suppress
+from functools import partial
+from itertools import count
 
 import pytest
 
@@ -11,7 +14,7 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record
-from sheepdog.errors import ConfigError, ShardCorrupt
+from sheepdog.errors import ConfigError, ShardCorrupt, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.store import get
@@ -271,3 +274,32 @@ def test_a_failed_start_leaves_no_file_open(tmp_path, monkeypatch, step):
 
     opened = [os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")]
     assert not [path for path in opened if path.startswith(str(tmp_path))]
+
+
+@pytest.mark.parametrize("function", ["listdir", "stat", "fstat", "open", "fsync"])
+def test_a_start_that_fails_at_any_call_leaves_no_file_open(tmp_path, monkeypatch, function):
+    """The disk dies at each call in turn."""
+    with closing(thin_store(tmp_path)) as store:
+        create(store, BUSY, BEFORE)
+    real, failures = getattr(os, function), []
+
+    def dying(calls_left, *arguments, **options):
+        if next(calls_left, None) is None:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(*arguments, **options)
+
+    for calls in count():
+        calls_left, store = iter(range(calls)), None
+        with monkeypatch.context() as patch:
+            patch.setattr(os, function, partial(dying, calls_left))
+            try:
+                store = thin_store(tmp_path)
+            except (SheepdogError, OSError) as error:
+                failures.append(error)  # its traceback keeps the store from the garbage collector
+        if store is not None:
+            store.close()
+        opened = [os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")]
+        assert not [path for path in opened if path.startswith(str(tmp_path))], calls
+        if next(calls_left, None) is not None:
+            break
+    assert failures

@@ -56,6 +56,14 @@ class WriteLog:
         self._unit = BLOCK_BYTES if self._synced else ALIGNMENT  # an append never rewrites a page of an earlier one
         self._staging = mmap.mmap(-1, STAGING_BYTES)  # aligned for direct I/O
         self.header = header
+        try:
+            self._begin(left)
+        except BaseException:
+            self.close()  # the traceback refers to the log, and an open file would keep a dead disk mounted
+            raise
+
+    def _begin(self, left: LogContent | None) -> None:
+        directory, header = self._directory, self.header
         self._file = self._open(self.path, os.O_DSYNC if self._synced else 0)
         self._end_file = self._open(f"{directory}/{END_FILE}", 0)
         disk = os.path.dirname(directory)  # by its path, it could be the bare mount point later
@@ -247,4 +255,5 @@ class WriteLog:
 
     def close(self) -> None:
         """No other call may follow."""
-        del self._file, self._end_file, self._disk
+        for name in ("_file", "_end_file", "_disk"):  # as far as they were opened
+            vars(self).pop(name, None)

@@ -59,9 +59,9 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         :raises ConfigError: the packs of the only disk cannot be used.
         """
         self._disks = PackDisks(disks, options, remove_disk or disks.remove)
-        self._integrity = PackIntegrity(self._disks)
-        self._unmarked = {oid for disk in self._disks.open for oid in disk.unmarked}
         with self._disks.opening():
+            self._integrity = PackIntegrity(self._disks)
+            self._unmarked = {oid for disk in self._disks.open for oid in disk.unmarked}
             self.integrity.repairing(self._disks.drop_doubles)
             self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
             for disk in self._disks.open:
