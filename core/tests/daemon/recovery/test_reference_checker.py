@@ -43,9 +43,9 @@ def year(maps):
     return ReferenceChecker(shared, lambda: maps)
 
 
-async def test_what_the_next_snapshot_does_not_name_nobody_names():
+async def test_what_the_next_snapshot_has_replaced_nobody_names():
     """One map is read, not that of each day: later ones began with it."""
-    maps = Maps()
+    maps = Maps({(2, 7): 2})
     wanted = year(maps)
 
     assert not await wanted.referenced(data_oid(1, 7))
@@ -70,6 +70,15 @@ async def test_a_deleted_snapshot_in_between():
 
     assert await wanted.referenced(data_oid(1, 7))
     assert set(maps.asked) == {3}
+
+
+@pytest.mark.parametrize("question", ["referenced", "named"])
+async def test_a_named_snapshot_with_a_cleared_map(question):
+    """The original dog clears the map before it deletes, and an outdated inode gives a deleted snapshot a name."""
+    maps = Maps({(3, 7): 1})
+
+    assert await getattr(year(maps), question)(data_oid(1, 7))
+    assert set(maps.asked) == {2, 3}
 
 
 async def test_the_volume_in_use_may_change():

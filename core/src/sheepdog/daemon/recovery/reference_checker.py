@@ -87,11 +87,10 @@ class ReferenceChecker(Part):
         past: set[int] = set()
         for heir in self._state.vdis.living(vid, past):
             try:
-                if await self._names(heir, oid):
+                if await self._names(heir, oid, past):
                     return True
             except SheepdogError:
                 return True
-            self._leave_out(heir, past)
         return False
 
     async def named(self, oid: int) -> bool:
@@ -109,7 +108,7 @@ class ReferenceChecker(Part):
         past: set[int] = set()
         for heir in self._state.vdis.living(known.vid, past):
             try:
-                if await self._names(heir, oid, hyper=False):
+                if await self._names(heir, oid, past, hyper=False):
                     return True
             except RequestError as error:
                 if error.result == Result.NO_OBJ and heir in self._state.vdis.half_done:
@@ -118,25 +117,22 @@ class ReferenceChecker(Part):
                     # It is the inode that is missing. The caller must not conclude that this object was removed.
                     raise RequestError(str(error), result=Result.EIO) from error
                 raise
-            self._leave_out(heir, past)
         return False
 
-    def _leave_out(self, heir: int, past: set[int]) -> None:
-        """Skips the children of a snapshot that does not reference the object, since they began with its fixed map.
+    async def _names(self, volume: int, oid: int, past: set[int], *, hyper: bool = True) -> bool:
+        """Whether the map of ``volume`` has this object. For a hypervolume it returns ``hyper`` without a search.
 
-        A deletion clears that map. The table has no name for a snapshot that was deleted while its map was read, nor
-        for a deleted one whose inode was absent when the cluster started (``vid_rows.kept``).
+        :param past: gets a snapshot that has another object in its place, since its children began with that map.
+            An empty entry says nothing about them. The original dog clears the map before it deletes the snapshot,
+            and after an outage the table may take a deleted snapshot for a living one.
         """
-        state = self._state.vdis.get(heir)
-        if state is not None and state.snapshot and state.name:
-            past.add(heir)
-
-    async def _names(self, volume: int, oid: int, *, hyper: bool = True) -> bool:
-        """Whether the map of ``volume`` has this object. For a hypervolume it returns ``hyper`` without a search."""
         if any(await self._read(inode_oid(volume), STORE_POLICY_OFFSET, 1)):
+            past.add(volume)  # its descendants are hypervolumes too
             return hyper
-        entry = await self._read(inode_oid(volume), MAP_OFFSET + 4 * index_of(oid), 4)
-        return int.from_bytes(entry, "little") == owner_of(oid)
+        entry = int.from_bytes(await self._read(inode_oid(volume), MAP_OFFSET + 4 * index_of(oid), 4), "little")
+        if entry and volume in self._state.vdis.snapshots:
+            past.add(volume)
+        return entry == owner_of(oid)
 
     async def _read(self, oid: int, offset: int, length: int) -> Buffer:
         parts: list[Buffer] = []
