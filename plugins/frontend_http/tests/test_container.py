@@ -195,3 +195,32 @@ async def test_a_name_is_free_after_an_interrupted_deletion(sheep, whole, monkey
 
     assert await sheep.accounts.create_container("a", "c")
     assert whole(sheep.hypervolumes) == []
+
+
+async def test_a_put_that_cannot_begin_maps_no_block(sheep):
+    """The census takes a mapped block that does not exist for a lost one, and no sheep would know of this one."""
+    await sheep.put(b"first", b"data")
+    before, victim = sheep.hypervolumes.named("a/c"), sheep.another(1)
+
+    async def page_is_away(method, block):
+        if method == "write":
+            await anyio.wait_all_tasks_blocked()
+            victim.hypervolumes.kill()
+
+    sheep.hypervolumes.before(page_is_away)
+    with pytest.raises(SheepdogError):
+        await victim.put(b"second", b"data")
+    sheep.hypervolumes.before(None)
+    await sheep.put(b"first", b"again")
+
+    assert sheep.hypervolumes.named("a/c") == before
+
+
+async def test_deleting_a_name_unmaps_its_missing_block(sheep):
+    """That ends the report of a lost object, and of a block that an interrupted change has never written."""
+    async with sheep.bucket() as bucket, bucket.container.holding() as map_:
+        await map_.add([slot_of(b"lost")])
+
+    await sheep.remove(b"lost")
+
+    assert slot_of(b"lost") not in sheep.hypervolumes.named("a/c")

@@ -56,7 +56,7 @@ async def test_a_page_costs_the_same_at_any_size(sheep):
         for reader in (sheep.another(more), behind):
             page, reads = await page_and_reads(reader, names[300])
             assert page == names[301:351]
-            assert reads < CHECKPOINT_EVERY // 2 + 20
+            assert reads < CHECKPOINT_EVERY + 20
             assert (await page_and_reads(reader, names[600]))[1] < 8
     assert await behind.names() == names
 
@@ -87,7 +87,7 @@ async def released_version_writes(sheep, names):
 
 async def test_a_bucket_without_an_index_gets_one(sheep):
     """The first listing reads every onode, and spares the other sheep that."""
-    names = [b"%04d" % number for number in range(LOG_MAX)]
+    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
     await released_version_writes(sheep, names)
     assert not records(sheep)
 
@@ -99,7 +99,7 @@ async def test_a_bucket_without_an_index_gets_one(sheep):
 
 async def test_an_index_is_built_while_others_write(sheep):
     """More changes than the log holds, made during the scan, are not lost."""
-    names = [b"%04d" % number for number in range(LOG_MAX)]
+    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
     await released_version_writes(sheep, names)
     writer = sheep.another(5)
     async with sheep.bucket() as bucket:
@@ -108,21 +108,21 @@ async def test_an_index_is_built_while_others_write(sheep):
     async def read_and_write(slots, generation):
         changes = await read(slots, generation)
         if len(slots) == SCAN_BATCH:
-            names.extend([b"new%04d-%02d" % (len(names), number) for number in range(90)])
-            await store(writer, names[-90:])
+            names.extend([b"new%04d-%03d" % (len(names), number) for number in range(180)])
+            await store(writer, names[-180:])
             await writer.remove(names.pop(0))
         return changes
 
     bucket.index._read = read_and_write
 
     assert await sheep.names() == names
-    assert 2 * (len(names) - LOG_MAX) > LOG_MAX  # each PUT takes two entries of the log
+    assert len(names) > 2 * LOG_MAX
     assert await sheep.another().names() == names
 
 
 async def test_a_full_cluster_lists(sheep):
     """An index that cannot be stored serves from memory, so that clients can find what to delete."""
-    names = [b"%04d" % number for number in range(LOG_MAX)]
+    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
     await released_version_writes(sheep, names)
 
     async def full(method, block):
@@ -139,7 +139,7 @@ async def test_a_full_cluster_lists(sheep):
 @pytest.mark.parametrize("damage", ["overwritten", "garbled"])
 async def test_a_damaged_index_is_built_anew(sheep, victim, damage):
     """The original may take a block of the index for an object; no listing lacks a name for that."""
-    names = [b"%04d" % number for number in range(400)]
+    names = [b"%04d" % number for number in range(LOG_MAX + 100)]
     await store(sheep, names)
     blocks = sheep.hypervolumes.blocks("a/c")
     for name, slot in records(sheep).items():

@@ -285,6 +285,7 @@ class Container:
                 await for_each(required, self._check)
             new = decide(old)
             if new is None and old is None:
+                await self.directory.drop_unwritten(search, map_)
                 return None
             return await self._replace(map_, name, old, search, new, sources)
 
@@ -357,14 +358,13 @@ class Container:
         return made
 
     async def _begin(self, map_: HeldMap, record: Pending, reserved: Sequence[int]) -> None:
-        """Stores the page with the pending change, and adds the new blocks to the block map."""
+        """Stores the page with the pending change, and then adds the new blocks to the block map.
+
+        In the other order, an interruption could leave a mapped block that no change explains, and that seems lost.
+        """
         self._page.pending[record.change] = record
-        if record.simple:
-            self._page.note(record.slot)  # for sheep of 1.1.0, whose listings use only the log
-        if reserved:
-            await for_each([partial(self._save_page, map_), partial(map_.add, reserved)], lambda step: step())
-        else:
-            await self._save_page(map_)
+        await self._save_page(map_)
+        await map_.add(reserved)
 
     def _garbage(self, extents: tuple[Extent, ...], number: int, old: Found | None) -> Onode:
         about: dict[str, object] = {"of": version(old.onode)} if old else {}

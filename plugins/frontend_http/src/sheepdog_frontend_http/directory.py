@@ -149,11 +149,19 @@ class Directory:
         """Fills the gaps in the probe sequence up to this record, in case records that it skipped were not written."""
         while slot != slot_of(name):
             slot = (slot - 1) % SLOTS
-            if slot not in self._reserved and slot not in self._pinned:
-                try:
-                    await self.bridge(slot, map_)
-                finally:
-                    self.placed(slot)
+            await self._mend(slot, map_)
+
+    async def drop_unwritten(self, search: Search, map_: HeldMap) -> None:
+        """Ends the removal of a name without a record: its block may be in the map, although it does not exist."""
+        if map_.has(search.end):
+            await self._mend(search.end, map_)
+
+    async def _mend(self, slot: int, map_: HeldMap) -> None:
+        if slot not in self._reserved and slot not in self._pinned:
+            try:
+                await self.bridge(slot, map_)
+            finally:
+                self.placed(slot)
 
     async def remove(self, slot: int, map_: HeldMap) -> None:
         """Removes the record in the block. The block stays pinned until ``placed``."""

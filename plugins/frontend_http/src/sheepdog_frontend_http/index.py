@@ -27,7 +27,7 @@ from sheepdog_frontend_http.tasks import for_each
 
 logger = logging.getLogger(__name__)
 
-CHECKPOINT_EVERY = 256  # entries of the log, which holds more than twice as many: one checkpoint may fail
+CHECKPOINT_EVERY = 128  # entries of the log, which holds several times as many: a checkpoint may fail
 CHECKPOINT_S = 30.0
 READS_MAX = 32  # concurrent reads
 SCAN_BATCH = 128  # onodes that a rebuild reads between two reads of the log

@@ -60,7 +60,10 @@ class Records:
     async def remove(self, map_: HeldMap, name: bytes) -> None:
         """Removes the record if it exists."""
         async with self._names.all([name]):
-            if (found := await self._directory.find(name)) is not None:
+            search = await self._directory.search(name)
+            if (found := search.found) is None:
+                await self._directory.drop_unwritten(search, map_)
+            else:
                 try:
                     await self._directory.remove(found[0], map_)
                 finally:
