@@ -69,7 +69,7 @@ class AttachmentOperations(Operations):
 
         A client of the classic protocol is known only by its lock, in a cluster that was formatted with locks.
 
-        :param vid: only of the volume with this vid (since API 1.3).
+        :param vid: only of the volume with this vid.
         """
         hosts: dict[int, list[str]] = {}
         silent: set[str] = set()

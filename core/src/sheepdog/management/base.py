@@ -31,7 +31,7 @@ ATTEMPTS_MAX = 100  # of an operation whose volume other operators keep changing
 
 
 class Target(NamedTuple):
-    """A volume or snapshot as it was found. ``number`` is 0 for a volume. A sheep of release 1.1 tells no ``id``."""
+    """A volume or snapshot as it was found. ``number`` is 0 for a volume."""
 
     name: bytes
     vid: int
@@ -60,11 +60,6 @@ class Operations:
     def _check_unrestricted(self) -> None:
         if self._scope.restricted:
             raise NotPermitted("this concerns the whole cluster, and the caller is restricted to some volumes")
-
-    async def _check_tenants(self) -> None:
-        """Refuses if the sheep is too old to apply a restricted scope to the next command."""
-        if self._scope.restricted:
-            await self._scoped_order(commands.Tenants())
 
     async def _scoped_order(self, command: Command) -> Fields:
         """Returns the answer to a command that the sheep limits to the scope, or that is about a ``Target``."""
@@ -96,25 +91,11 @@ class Operations:
         return await self._scoped_order(commands.Describe(**which))
 
     async def _find_volume(self, volume: VolumeRef) -> Target:
-        try:
-            row = await self._volume_row(volume)
-        except SheepTooOld:
-            if not isinstance(volume, str):
-                raise
-            name = volume_name(volume)
-            return Target(name, (await self._order(commands.Users(name=name, id=0, tag=b"")))["vid"])
+        row = await self._volume_row(volume)
         return Target(row["name"], row["vid"], row["settings"][IDENTITY])
 
     async def _find_snapshot(self, snapshot: SnapshotRef) -> Target:
-        try:
-            row = await self._snapshot_row(snapshot)
-        except SheepTooOld:
-            if not isinstance(snapshot, tuple):
-                raise
-            which = _by_selector(*snapshot)
-            return Target(
-                which["name"], (await self._order(commands.Users(**which)))["vid"], "", which["id"], which["tag"]
-            )
+        row = await self._snapshot_row(snapshot)
         return Target(row["name"], row["vid"], row["identity"], row["number"])
 
     async def _with_volume(self, volume: VolumeRef, act: Callable[[Target], Awaitable[T]]) -> T:
@@ -151,8 +132,6 @@ class Operations:
 
         A restricted scope gets only its own.
         """
-        if name is None:
-            await self._check_tenants()
         found: dict[bytes, tuple[int, str]] = {}
         command = commands.Settings(subject=subject, name=name)
         while True:

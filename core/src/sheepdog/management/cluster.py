@@ -22,7 +22,7 @@ class ClusterOperations(Operations):
 
         The node asks all members, and waits at most 5 s for a silent one. The answer can be a second old.
         """
-        answer = await self._order(commands.Health(census=True))  # a client of release 1.2 rejects that field
+        answer = await self._order(commands.Health(census=True))
         if "objects" in answer:
             answer["objects"] = ObjectCounts(*answer["objects"])
         problems = [Finding(level, about, *map(decode_name, texts)) for level, about, *texts in answer.pop("problems")]
@@ -63,7 +63,6 @@ class ClusterOperations(Operations):
         :raises SheepTooOld: the node does not have that module.
         :raises NotPermitted: the caller is a tenant, and the module has not opened the command to tenants.
         """
-        await self._check_tenants()
         return await self._scoped_order(command)
 
 

@@ -46,7 +46,7 @@ class HostOperations(Operations):
         return await self._about(commands.Maintenance(host=host, seconds=ceil(duration_s)))
 
     async def plan_maintenance(self, host: str) -> list[NodeState]:
-        """Makes the checks of ``start_maintenance``, with the same errors, and changes nothing (since API 1.5)."""
+        """Makes the checks of ``start_maintenance``, with the same errors, and changes nothing."""
         return await self._about(commands.PlanMaintenance(host=host))
 
     async def end_maintenance(self, host: str) -> list[NodeState]:
@@ -96,7 +96,7 @@ class HostOperations(Operations):
         """Returns the raw, used, usable and provisioned space, and whether the largest zone could be rebuilt.
 
         :param brief: the cost does not grow with the volumes. The provisioned space, the rebuild, the census and
-            classes without disks may be missing then (since API 1.3).
+            classes without disks may be missing then.
         """
         return Capacity.unpack(await self._checked(commands.Capacity(brief=brief)))
 

@@ -33,15 +33,13 @@ class JobOperations(Operations):
         :param finished: also the jobs that have ended within the last day, the newest first.
         """
         self._check_unrestricted()
-        return (await self._jobs(0.0, finished=finished))[0]
+        return await self._jobs(0.0, finished=finished)
 
-    async def _jobs(self, wait_s: float, *, job: str = "", finished: bool = False) -> tuple[list[Job], bool]:
-        """The jobs, and whether all members record outcomes."""
-        await self._check_tenants()
+    async def _jobs(self, wait_s: float, *, job: str = "", finished: bool = False) -> list[Job]:
         answer = await self._scoped_order(
             commands.Jobs(wait=round(1000 * wait_s), outcomes=True, job=job, finished=finished)
         )
-        return [from_fields(Job, {"finished": False, **fields}) for fields in answer["jobs"]], bool(answer.get("exact"))
+        return [from_fields(Job, {"finished": False, **fields}) for fields in answer["jobs"]]
 
     async def get_job(self, job: Job | Rollback | str) -> Job:
         """Returns the present state of a job, which is given as a record, as the result of a rollback, or by its id.
@@ -112,7 +110,7 @@ class JobOperations(Operations):
                 if answer["left"]:
                     return Job(number, FREEING, False, *answer.get("progress", ()))
             return _ended(before, DONE)
-        jobs, exact = await self._jobs(wait_s, job=number)
+        jobs = await self._jobs(wait_s, job=number)
         now = next((one for one in jobs if one.id == number), None)
         if now is not None:
             return (
@@ -122,7 +120,7 @@ class JobOperations(Operations):
             )
         if isinstance(job, str):
             raise NotFound(f"there is no job {job!r:.60}")
-        return _ended(job, FAILED, VANISHED) if exact else _ended(job, DONE)  # release 1.2 records no outcome
+        return _ended(job, FAILED, VANISHED)
 
 
 def _ended(job: Job, state: str, reason: str = "") -> Job:

@@ -54,7 +54,6 @@ class MoveOperations(Operations):
 
         :raises Unsafe: the disks have too little room.
         """
-        await self._check_tenants()
         return await self._reshape(volume, commands.Flatten())
 
     async def plan_move(

@@ -69,7 +69,7 @@ class Volume:
     disk_class: str = ""
     """The class of the disks that store its data, or that it is moving to; empty for any disk."""
     warning: str = ""
-    """Why it cannot be written with the present zones; empty if it can (since API 1.4)."""
+    """Why it cannot be written with the present zones; empty if it can."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Snapshot:
     """The new vid of the working volume. Only the call that has taken the snapshot knows it; otherwise it is 0."""
     disk_class: str = ""
     volume_id: str = field(default="", compare=False)
-    """The id of the volume that has its name now. Empty if there is none, or the node cannot tell (since API 1.3)."""
+    """The id of the volume that has its name now. Empty if there is none, or the node cannot tell."""
 
 
 VolumeRef: TypeAlias = str | ById | Volume

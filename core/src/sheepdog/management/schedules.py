@@ -93,7 +93,6 @@ class ScheduleOperations(Operations):
         return [self._record(name, kind, schedule, stored.Run()) for name in names]
 
     async def _set(self, changes: Sequence[Change]) -> None:
-        await self._check_tenants()
         for batch in batches(changes):
             await self._scoped_order(commands.Set(changes=[list(change) for change in batch]))
 

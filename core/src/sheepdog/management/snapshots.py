@@ -94,12 +94,11 @@ class SnapshotOperations(VolumeOperations):
 
         The name of a deleted volume lists the snapshots that it has left.
 
-        :param tag: only those with this tag. A node reads all snapshots for its first such call (since API 1.3).
+        :param tag: only those with this tag. A node reads all snapshots for its first such call.
         """
         which = {} if volume is None else {"name": (await self._name_and_id(volume))[0]}
-        which["tag"] = encoded = encode_name(tag)
-        found = await all_pages(lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, **which))
-        return [one for one in found if encoded in (b"", encode_name(one.tag))]  # release 1.2 ignores the field
+        which["tag"] = encode_name(tag)
+        return await all_pages(lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, **which))
 
     async def page_of_snapshots(
         self, volume: VolumeRef | None = None, *, after: str | None = None, limit: int = PAGE_ITEMS

@@ -17,7 +17,7 @@ from sheepdog.model.rates import PER_SECOND_MAX
 from sheepdog.model.scopes import CHOICES_MAX
 from sheepdog.model.settings import TOKEN, Change
 from sheepdog.model.shares import checked_share
-from sheepdog.model.tokens import REVOKED_TEXT, digest_of, has_terms, pack_token, unpack_token, valid_token
+from sheepdog.model.tokens import REVOKED_TEXT, digest_of, pack_token, unpack_token, valid_token
 from sheepdog.model.tokens import Token as Token
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire import commands
@@ -56,7 +56,7 @@ class TokenOperations(Operations):
         :param redundancies: those that its new volumes may have. The first replaces a default that is not among them.
         :param disk_classes: likewise; ``any`` stands for no class.
         :param lifetime_s: it expires after so many seconds.
-        :param share: limits in place of the defaults, by the keys of ``get_share`` (since API 1.4).
+        :param share: limits in place of the defaults, by the keys of ``get_share``.
         :raises MemberTooOld: one of the last six needs a finished upgrade.
         :raises NameTaken: a token has that name. If the first call timed out, revoke it and create it again.
         """
@@ -86,10 +86,6 @@ class TokenOperations(Operations):
         if token.share and not token.scope.restricted:
             raise InvalidParameters("only a tenant has a share: give the token a prefix, labels or a quota")
         version, text = await self._token_setting(name)
-        if token.share:
-            await self._order(commands.Share())  # an older sheep would not enforce it
-        elif has_terms(token):
-            await self._order(commands.Tenants())
         if (before := unpack_token(name, text)) is None or before.is_expired(now):
             try:
                 change = Change(TOKEN, name.encode(), pack_token(token, digest_of(secret)), version)

@@ -41,7 +41,6 @@ class TrashOperations(Operations):
         :raises VdiExists: another volume has the name.
         """
         command = commands.Restore(identity=checked_id(volume.id), name=volume_name(name) if name else b"")
-        await self._check_tenants()
         return volume_of(await self._scoped_order(command))
 
     async def purge_volume(self, volume: ById | Volume | Trashed) -> Job:
@@ -52,5 +51,4 @@ class TrashOperations(Operations):
         :raises Changed: the record is outdated, because the volume was restored and deleted again.
         """
         vid = volume.vid if isinstance(volume, Trashed) else 0
-        await self._check_tenants()
         return freeing_job((await self._scoped_order(commands.Purge(identity=checked_id(volume.id), vid=vid)))["vid"])

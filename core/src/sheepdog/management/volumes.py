@@ -9,9 +9,9 @@ from functools import partial
 
 from sheepdog.errors import ConfigError, InvalidParameters, TagNotFound, VdiExists, VdiLocked, VdiNotFound
 from sheepdog.management.base import PAGE_ITEMS, PAGE_ITEMS_MAX, Operations, Target, all_pages, volume_name
-from sheepdog.management.errors import Changed, NotPermitted, SheepTooOld
+from sheepdog.management.errors import Changed, NotPermitted
 from sheepdog.management.jobs import freeing_job
-from sheepdog.management.records import Fields, Job, Page, Snapshot, Volume, VolumeRef, snapshot_of, volume_of
+from sheepdog.management.records import Fields, Job, Page, Volume, VolumeRef, snapshot_of, volume_of
 from sheepdog.model import labels as label_rules
 from sheepdog.model.disk_classes import class_name
 from sheepdog.model.limits import BLOCK_SIZE_SHIFT_MAX, BLOCK_SIZE_SHIFT_MIN, HYPERVOLUME_BYTES_MAX
@@ -188,17 +188,11 @@ class VolumeOperations(Operations):
             )
 
         async def delete(target: Target) -> Job:
-            snapshots: list[Snapshot] = []
-            with suppress(SheepTooOld):
-                if self._scope.restricted:
-                    await self._check_tenants()  # then the sheep knows whose the snapshots are, and removes them itself
-                    return freeing_job(await remove(target, keep_temporary=keep_temporary))
-            with suppress(SheepTooOld):
-                snapshots = await all_pages(
-                    lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, name=target.name)
-                )
-            if snapshots and self._scope.labels:  # they have no labels of their own, and would leave scope and quota
-                raise VdiLocked("the volume has snapshots; delete them first")
+            if self._scope.restricted:  # the sheep knows whose the snapshots are, and removes them itself
+                return freeing_job(await remove(target, keep_temporary=keep_temporary))
+            snapshots = await all_pages(
+                lambda after: self._page(snapshot_of, after, PAGE_ITEMS_MAX, snapshots=True, name=target.name)
+            )
             freed = [await remove(target)]
             for one in snapshots:
                 if is_temporary(one.tag) and not keep_temporary:
@@ -236,7 +230,7 @@ class VolumeOperations(Operations):
     async def get_share(self) -> dict[str, Share]:
         """Returns the use and the limit of ``volumes``, ``snapshots``, ``jobs``, ``ids``, ``rows`` and ``bytes``.
 
-        It is empty for an operator, and for a scope that no token has (since API 1.4).
+        It is empty for an operator, and for a scope that no token has.
         """
         return {key: Share(*pair) for key, pair in (await self._scoped_order(commands.Share()))["share"].items()}
 

@@ -18,7 +18,7 @@ from sheepdog.model.scopes import Scope
 from sheepdog.model.shares import DEFAULTS, checked_share
 
 REVOKED_TEXT = "{}"
-_SINCE_1_3 = ("iops_max", "bandwidth_max", "redundancies", "disk_classes", "expires")
+_TERMS = ("iops_max", "bandwidth_max", "redundancies", "disk_classes", "expires")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Token:
     expires: float | None = None
     """From then on it is refused; ``None`` for never."""
     share: dict[str, int] = field(default_factory=dict)
-    """The limits of its share that differ from the defaults (since API 1.4)."""
+    """The limits of its share that differ from the defaults."""
 
     @property
     def scope(self) -> Scope:
@@ -58,11 +58,6 @@ class Token:
         return self.expires is not None and self.expires <= now
 
 
-def has_terms(token: Token) -> bool:
-    """Whether the token has a ceiling, a list of what it may use, or an expiry."""
-    return any(getattr(token, name) for name in _SINCE_1_3)
-
-
 def digest_of(secret: str) -> str:
     """What the cluster stores in place of the token."""
     return hashlib.sha256(secret.encode()).hexdigest()
@@ -70,7 +65,7 @@ def digest_of(secret: str) -> str:
 
 def pack_token(token: Token, digest: str) -> str:
     """The text of the setting."""
-    optional = (*_SINCE_1_3, "share")
+    optional = (*_TERMS, "share")
     fields = {key: value for key, value in asdict(token).items() if key != "name" and (value or key not in optional)}
     return json.dumps(fields | {"digest": digest})
 

@@ -482,8 +482,6 @@ class Remove(OfHost):
 
 
 class Objects(Command):
-    """Release 1.1 asks and answers for one ``number`` only."""
-
     do, query = "objects", True
     number: int = 0
     numbers: Sequence[int] | None = None

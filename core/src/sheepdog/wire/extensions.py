@@ -75,18 +75,17 @@ DRIVER_STATUS = 0xD2  # asked by dog, of any sheep in any status; answer: a CBOR
 
 # The variant of GET_OBJ_LIST between sheep. A request has the first wanted object, and whether a partial list is
 # acceptable. An answer has the first object that did not fit, whether there is such an object, and whether the node may
-# lack objects for other reasons than the last membership change. The original leaves all fields zero, and release 0.1.0
-# the last one.
+# lack objects for other reasons than the last membership change. The original leaves all fields zero.
 OBJECT_PAGE = Struct("<QBB")
 
 # Flag of WRITE_PEER for an erasure-coded shard: the data is zeros that need no space.
 DISCARDS = 0x0800
 
 # Flag of READ_PEER to a node that is not the primary: it answers AGAIN unless its replica is as good as the primary's.
-# Only in thin clusters, because releases up to 1.1.0 would answer from any replica.
+# Only in thin clusters.
 IF_CURRENT = 0x0800
 # Flag of GET_HASH and of READ_PEER for recovery: zeros are neither hashed nor sent (wire/without_zeros.py). The last
-# u32 of the answer's variant is then 1. Release 0.1.0 ignores the flag, and leaves that field 0.
+# u32 of the answer's variant is then 1.
 WITHOUT_ZEROS = 0x1000
 
 # Flag of READ_PEER for recovery, never with WITHOUT_ZEROS: the requesting node verifies the data. If the last u32 of
@@ -94,7 +93,7 @@ WITHOUT_ZEROS = 0x1000
 ASKER_COMPARES = 0x2000
 
 # Flag of READ_PEER for recovery, never with the two above: the answer lists the hashes of all blocks
-# (recovery/transfer/differences.py), and the last u32 of its variant is 1. Releases up to 1.1.0 send data instead.
+# (recovery/transfer/differences.py), and the last u32 of its variant is 1.
 # For an erasure-coded shard it lists fingerprints (recovery/transfer/fingerprints.py); the offset names their field.
 BLOCK_HASHES = 0x4000
 # Together with BLOCK_HASHES: the node hashes the data that is on its disk, even if it is corrupt.

@@ -143,7 +143,7 @@ class Resync(Message):
 
     oid: int
     divergent: bool  # the shards may differ; otherwise some are only missing
-    if_needed: bool = False  # only if the primary knows a reason; older releases read this as ``divergent``
+    if_needed: bool = False  # only if the primary knows a reason
 
     def header(self, epoch: int, id_: int) -> bytes:
         return _header(self.opcode, epoch, id_, self.oid, offset=2 if self.if_needed else int(self.divergent))
@@ -349,7 +349,7 @@ class ShardRemoval(Message):
 class BatchRemoval(Message):
     """Many replicas and shards are removed, or with ``forwarded`` many objects by their primary.
 
-    This is REMOVE_PEER for the object 0, which releases up to 1.2 answer with NO_OBJ.
+    This is REMOVE_PEER for the object 0.
     """
 
     opcode = int(Op.REMOVE_PEER)

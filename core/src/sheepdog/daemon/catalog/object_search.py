@@ -63,8 +63,8 @@ class ObjectSearch:
 
     async def serve_member(self, command: commands.Objects) -> Fields:
         """Answers another sheep."""
-        numbers = [command.number] if command.numbers is None else command.numbers
-        return {**_page(await self._stored(numbers), command.after), "all": True}
+        oids = await self._stored(command.numbers or ())
+        return {**_page(oids, command.after), "all": True}  # nodes of release 1.5 read that
 
     async def _stored(self, numbers: Collection[int]) -> list[int]:
         wanted = frozenset(numbers)
@@ -90,16 +90,7 @@ class ObjectSearch:
     async def _ask(self, node: NodeId, numbers: list[int]) -> list[int]:
         found: list[int] = []
         while numbers:
-            some, complete = await self._pages(node, numbers)
-            found += some
-            numbers = [] if complete else numbers[1:]
-        return found
-
-    async def _pages(self, node: NodeId, numbers: list[int]) -> tuple[list[int], bool]:
-        """The member's objects, and whether they are those of all numbers or only of the first."""
-        found: list[int] = []
-        while True:
-            command = self._kind(number=numbers[0], numbers=numbers, after=found[-1] if found else 0)
+            command = self._kind(numbers=numbers, after=found[-1] if found else 0)
             response = await self._peers.call(node, request_of(command, 16 * AT_ONCE))
             if response.result:
                 raise RequestError(f"{node.text} did not report its {self._kind.do}", result=response.result)
@@ -109,7 +100,8 @@ class ObjectSearch:
                 raise ProtocolError(f"{node.text} sent an invalid list of {self._kind.do}")
             found += page
             if len(page) < AT_ONCE:
-                return found, bool(answer.get("all"))
+                break
+        return found
 
 
 def _page(oids: list[int], after: int) -> Fields:

@@ -62,11 +62,6 @@ class PunchHole(Zero):
         device = self.device
         if result == Result.NO_OBJ and device.map.frees:
             device.io.submit_read(inode_oid(self.vid), map_offset(self.index), MAP_ENTRY_BYTES, self._entry_read)
-        elif result == Result.INVALID_PARMS:  # the object's primary is of a release that knows no discards
-            device.io.submit_write(
-                self.owner << 32 | self.index, self.begin, self.data, lambda result, _: self.ended(result),
-                copies=device.copies, policy=device.policy, client=self.client,
-            )  # fmt: skip
         elif result and device.map.frees:
             device.writes.read_back(self.vid, self.index, partial(self._read_back, result))
         else:
