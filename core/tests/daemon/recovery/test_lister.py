@@ -31,7 +31,18 @@ async def test_the_next_epoch_begins_at_once() -> None:
         raise TransportError("nobody is there")
 
     state.install(epoch=2, ring=SimpleNamespace(with_disks=members(), nodes=(here, dead), vacancies=NO_VACANCIES))
-    lister = Lister(Mock(state=state, peers=SimpleNamespace(call=call)), None, lambda node, epoch: None)
+    lister = Lister(
+        Mock(),
+        state,
+        Mock(),
+        Mock(),
+        SimpleNamespace(call=call),
+        Mock(),
+        Mock(),
+        Mock(),
+        None,
+        lambda node, epoch: None,
+    )
 
     with anyio.fail_after(30):
         assert await lister.others() is None

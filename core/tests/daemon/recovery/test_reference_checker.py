@@ -40,7 +40,7 @@ def year(maps):
     for vid in range(2, DAYS):
         state.vdis.put(VdiState(vid=vid, name=b"disk", parent_vid=vid - 1, snapshot=vid < DAYS - 1))
     shared = SharedState(state, *[None] * 4, nullcontext(), *[None] * 3, Notes(), DivergentObjects(), False, True)
-    return ReferenceChecker(shared, lambda: maps)
+    return ReferenceChecker(shared, state, shared.batcher, lambda: maps)
 
 
 async def test_what_the_next_snapshot_has_replaced_nobody_names():

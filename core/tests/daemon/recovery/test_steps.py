@@ -4,16 +4,15 @@ from dataclasses import replace
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
-from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import vid_of
 from sheepdog.model.ring import Ring
 from sheepdog.model.vacancies import Vacancies
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.transport import until
 
 from ..recovery_world import world
@@ -156,10 +155,7 @@ def catch_up(made):
     plane.state.vdis.schemes[vid_of(1)] = 2, 0, 22, 0
     made.put(0, 1, b"x")
     recovery = plane.recovery
-    one = CatchUp(
-        recovery.shared, recovery._marker, copier, recovery.missing, recovery._passes, AsyncMock(), AsyncMock()
-    )
-    one._ask, one._spawn = AsyncMock(), MagicMock()
+    one = replace(recovery._catch_up, _spawn=MagicMock(), _ask=AsyncMock(), _copier=copier, _ring_of=AsyncMock())
     recovery.shared.replicas.enter()
     one.keep(1, 1, (), 3)
     one._behind[1] = 0b10

@@ -15,11 +15,14 @@ from typing import TypeVar
 
 import anyio
 
+from sheepdog.contracts.services import Clock
 from sheepdog.daemon.cluster.absentees import Absentees
 from sheepdog.daemon.cluster.coverage import EPOCHS_MAX
 from sheepdog.daemon.interfaces import Absences
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.fetch import Finder
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ObjectAbsent, ObjectNotFound, RequestError, SheepdogError, StoreError, TransportError
 from sheepdog.model.absentees import Absentee, absentees_text
 from sheepdog.model.ids import attribute_oid
@@ -32,14 +35,17 @@ SILENCE_S, PAUSE_S = 10.0, 0.25  # a silent member is asked for so long, and the
 
 
 @dataclass(eq=False, repr=False)
-class AbsentObjects(Part, Absences):
+class AbsentObjects(Absences):
     """Asks the members. A classic cluster waits for no host, so nothing is absent there."""
 
+    _shared: SharedState
+    _state: SheepState
+    _placer: Placer
+    _clock: Clock
     _finder: Finder
     _absentees: Absentees
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._complete_in = (0, 0)  # the cluster and epoch in which nothing is away; each loss begins a new epoch
 
     async def certain(self, oid: int, request: Callable[[], Awaitable[T]]) -> T:

@@ -105,7 +105,10 @@ class Recovery:
         :param logs: as for ``ChangeRecord``.
         :param confirm: as for ``Sweeper``.
         """
-        self._state, self._placer, self._spawn = shared.state, shared.placer, shared.spawn
+        state, shards, placer, peers, ask = shared.state, shared.shards, shared.placer, shared.peers, shared.ask
+        executor, batcher, clock, spawn = shared.executor, shared.batcher, shared.clock, shared.spawn
+        index, reader, writer, unproven, pace = shared.index, shared.reader, shared.writer, shared.unproven, shared.pace
+        self._state, self._placer, self._spawn = state, placer, spawn
         self._causes, self._run = causes, run = Causes(), RunState()
         self.shared, self.pace, own_ring = shared, shared.pace, partial(_ring_or_none, ring_of)
         self._allowance = Allowance(shared.clock, answered, self.whole)
@@ -115,41 +118,140 @@ class Recovery:
             return gateway().striped.undo.release(key)
 
         # The parts that read, find and store single shards.
-        answers = VersionServer(shared)
-        self.batches = batches = Batches(shared)
-        self.finder = finder = Finder(shared, ring_of, lambda *asked: gateway().striped.undo.missed(*asked))
-        self._references = references = ReferenceChecker(shared, gateway)
-        self._salvage = salvage = Salvage(shared, finder, references)
-        standby_shards, self._copier = StandbyShards(shared, finder, release), BlockCopier(shared, release)
-        self.missing = missing = Missing(shared, references, finder, salvage, standby_shards, causes.wake, self._finish)
+        answers = VersionServer(shared, state, shards, index, reader, unproven, pace)
+        self.batches = batches = Batches(shared, state, shards, placer, executor, batcher, index, unproven, ask, pace)
+        self.finder = finder = Finder(
+            shared,
+            state,
+            shards,
+            peers,
+            executor,
+            reader,
+            ask,
+            pace,
+            ring_of,
+            lambda *asked: gateway().striped.undo.missed(*asked),
+        )
+        self._references = references = ReferenceChecker(shared, state, batcher, gateway)
+        self._salvage = salvage = Salvage(
+            shared, state, shards, executor, index, reader, unproven, ask, finder, references
+        )
+        standby_shards, self._copier = (
+            StandbyShards(shared, shards, executor, writer, finder, release),
+            BlockCopier(state, shards, placer, executor, writer, ask, pace, release),
+        )
+        self.missing = missing = Missing(
+            shared,
+            state,
+            shards,
+            placer,
+            peers,
+            executor,
+            batcher,
+            spawn,
+            index,
+            writer,
+            pace,
+            references,
+            finder,
+            salvage,
+            standby_shards,
+            causes.wake,
+            self._finish,
+        )
         shared.disputed.request_resync = missing.request_resync
-        patcher = Patcher(shared, finder, references, batches)
-        resyncer = Resyncer(shared, missing, references, finder, patcher, salvage, inspect_all)
+        patcher = Patcher(shared, executor, finder, references, batches)
+        resyncer = Resyncer(
+            shared,
+            state,
+            shards,
+            placer,
+            executor,
+            batcher,
+            spawn,
+            writer,
+            unproven,
+            pace,
+            missing,
+            references,
+            finder,
+            patcher,
+            salvage,
+            inspect_all,
+        )
         self.resyncer = None if shared.is_gateway else resyncer
 
         # The phases of a recovery.
         self._record = ChangeRecord(shared.state, shared.shards, shared, logs)
-        self._marker = marker = StaleMarker(shared, finder.ring)
-        self._lister = lister = Lister(shared, finder, lambda *who: gateway().primary.former.met(*who))
-        self.sweeper = Sweeper(shared, self.whole, references, finder, lister, confirm)
-        purger, crowding = Purger(shared, finder, references, batches), Crowding(shared)
-        self._deferral = deferral = Deferral(shared, delay_s)
-        self._passes = passes = Passes(shared, missing, batches, marker, crowding)
-        self._catch_up = catch_up = CatchUp(shared, marker, self._copier, missing, passes, own_ring, purger.make_room)
-        self._returning = returning = Returning(shared, marker, catch_up, own_ring)
-        self._saved = saved = SavedProgress(shared, marker)
-        self.absent_data = absent_data = AbsentData(shared, own_ring, has_data, former_addresses)
+        self._marker = marker = StaleMarker(shared, state, shards, placer, executor, index, writer, finder.ring)
+        self._lister = lister = Lister(
+            shared,
+            state,
+            shards,
+            placer,
+            peers,
+            executor,
+            index,
+            ask,
+            finder,
+            lambda *who: gateway().primary.former.met(*who),
+        )
+        self.sweeper = Sweeper(
+            state, shards, placer, executor, batcher, spawn, self.whole, references, finder, lister, confirm
+        )
+        purger, crowding = (
+            Purger(shared, state, shards, placer, executor, index, finder, references, batches),
+            Crowding(shared, state, shards, placer, executor, clock, index),
+        )
+        self._deferral = deferral = Deferral(state, placer, executor, clock, index, delay_s)
+        self._passes = passes = Passes(shared, pace, missing, batches, marker, crowding)
+        self._catch_up = catch_up = CatchUp(
+            shared,
+            state,
+            shards,
+            executor,
+            clock,
+            spawn,
+            ask,
+            marker,
+            self._copier,
+            missing,
+            passes,
+            own_ring,
+            purger.make_room,
+        )
+        self._returning = returning = Returning(
+            shared, state, shards, placer, executor, writer, ask, marker, catch_up, own_ring
+        )
+        self._saved = saved = SavedProgress(shared, state, shards, executor, spawn, index, unproven, marker)
+        self.absent_data = absent_data = AbsentData(shared, state, own_ring, has_data, former_addresses)
         self._planner = planner = Planner(
-            shared, causes, run, marker, catch_up, lister, missing, references, crowding, deferral, passes, finder.ring
+            shared,
+            state,
+            shards,
+            executor,
+            clock,
+            pace,
+            causes,
+            run,
+            marker,
+            catch_up,
+            lister,
+            missing,
+            references,
+            crowding,
+            deferral,
+            passes,
+            finder.ring,
         )
         self._fetch_loop = loop = FetchLoop(
-            shared, causes, run, missing, passes, deferral, purger, catch_up, announce, withdraw
+            shared, state, clock, causes, run, missing, passes, deferral, purger, catch_up, announce, withdraw
         )
         self._completion = completion = Completion(
-            shared, causes, run, saved, planner, missing, deferral, marker, purger, absent_data, announce,
-            self.volume_deleted, lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
+            shared, state, shards, executor, spawn, causes, run, saved, planner, missing, deferral, marker, purger,
+            absent_data, announce, self.volume_deleted, lambda epoch: gateway().striped.undo.epoch_is_clean(epoch),
         )  # fmt: skip
-        self._runner = Runner(shared, causes, run, planner, loop, completion, missing)
+        self._runner = Runner(state, writer, causes, run, planner, loop, completion, missing)
 
         # The operations of ``objects.missing.Recovery`` and ``interfaces.Recovery`` that one part performs alone.
         # They are bound here, so that the data path pays for no forwarding call.
@@ -180,7 +282,21 @@ class Recovery:
 
     def make_staging(self, scheme_of: SchemeOf, objects: Callable[[], Objects]) -> Staging | None:
         """Returns what stages shards here. A gateway has none."""
-        staging = Staging(self.shared, scheme_of, objects, lambda: self.shared.generation if self.whole() else None)
+        shared = self.shared
+        staging = Staging(
+            shared,
+            shared.state,
+            shared.shards,
+            shared.placer,
+            shared.peers,
+            shared.executor,
+            shared.spawn,
+            shared.writer,
+            shared.pace,
+            scheme_of,
+            objects,
+            lambda: self.shared.generation if self.whole() else None,
+        )
         return None if self.shared.is_gateway else staging
 
     # ---- for the control plane

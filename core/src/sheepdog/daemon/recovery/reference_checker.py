@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from sheepdog.contracts.store import Buffer
 from sheepdog.daemon.objects.gateway import Gateway
 from sheepdog.daemon.recovery.decide.answers import LIVE
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.hashing import vdi_hash
@@ -22,9 +24,12 @@ STORE_POLICY_OFFSET = 553  # in the inode; not 0 for a hypervolume
 
 
 @dataclass(eq=False, repr=False)
-class ReferenceChecker(Part):
+class ReferenceChecker:
     """Answers from the volume table and from inodes."""
 
+    _shared: SharedState
+    _state: SheepState
+    _batcher: Batcher
     gateway: Callable[[], Gateway]
 
     def deleted(self, vid: int) -> bool:

@@ -232,17 +232,3 @@ class SharedState:
         if oid in self.divergent.oids:
             return True
         return self.progress.clean_epoch != epoch and not (self._resynced_epoch == epoch and oid in self._resynced)
-
-
-@dataclass(eq=False, repr=False)
-class Part:
-    """Gives a part of recovery short names for what they all use. Its own fields are the parts that it builds on."""
-
-    _shared: SharedState
-
-    def __post_init__(self) -> None:
-        of = self._shared
-        self._state, self._shards, self._placer, self._peers = of.state, of.shards, of.placer, of.peers
-        self._executor, self._batcher, self._clock, self._spawn = of.executor, of.batcher, of.clock, of.spawn
-        self._index, self._reader, self._writer, self._unproven = of.index, of.reader, of.writer, of.unproven
-        self._ask, self._pace = of.ask, of.pace

@@ -17,21 +17,24 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from sheepdog.daemon.cluster.coverage import EPOCHS_MAX, find_gap, redundancies
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
+from sheepdog.daemon.state import SheepState
 from sheepdog.model.node import NodeId
 
 HasData: TypeAlias = Callable[[NodeId, int, int], bool]  # as ``HostReports.has_data``
 
 
 @dataclass(eq=False, repr=False)
-class AbsentData(Part):
+class AbsentData:
     """Compares what one node has stored since its last clean epoch with what the other hosts have.
 
     :param _ring_of: raises nothing.
     :param _former_addresses: as in ``HostReports``.
     """
 
+    _shared: SharedState
+    _state: SheepState
     _ring_of: RingOf
     _has_data: HasData
     _former_addresses: Callable[[], Collection[str]]

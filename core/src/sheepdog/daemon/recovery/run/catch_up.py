@@ -20,18 +20,22 @@ from functools import partial
 
 import anyio
 
+from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask
 from sheepdog.daemon.recovery.records.block_record import WHOLE, Changes, add_changes
 from sheepdog.daemon.recovery.records.change_sources import ChangeSources
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.state import LAST_ROUND, OUTSIDE, STANDBY
 from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S, Missing
 from sheepdog.daemon.runtime.awaiting import for_each
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.model.ring import Ring
 from sheepdog.wire.results import Result
@@ -49,12 +53,19 @@ PARALLEL = 2  # fetches of whole replicas
 
 
 @dataclass(eq=False, repr=False)
-class CatchUp(Part):
+class CatchUp:
     """Begins, maintains and ends the ``Standby`` of one node.
 
     :param _ring_of: returns ``None`` if the epoch is unknown, and raises nothing.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _executor: Executor
+    _clock: Clock
+    _spawn: Spawn
+    _ask: Ask
     _marker: StaleMarker
     _copier: BlockCopier
     _missing: Missing
@@ -63,7 +74,6 @@ class CatchUp(Part):
     _make_room: Callable[[], Awaitable[bool]]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._standby, self._replicas = self._shared.standby, self._shared.replicas
         self._sources: ChangeSources | None = None
         self._behind: Changes = {}  # the changes that have been asked for, and are not applied yet

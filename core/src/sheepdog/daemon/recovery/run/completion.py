@@ -9,6 +9,8 @@ from functools import partial
 
 import anyio
 
+from sheepdog.contracts.services import Executor
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.recovery.run.absent_data import AbsentData
 from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.fetch_loop import FetchLoop
@@ -17,8 +19,11 @@ from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.daemon.recovery.run.returning import SavedProgress
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import NOTIFYING, RECOVERING, Causes, Part, RunState
+from sheepdog.daemon.recovery.shared_state import NOTIFYING, RECOVERING, Causes, RunState, SharedState
 from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.node import NodeId
 
@@ -28,7 +33,7 @@ GAP_POLL_S = 2.0
 
 
 @dataclass(eq=False, repr=False)
-class Completion(Part):
+class Completion:
     """Ends the recovery of one node, and tracks which members have ended theirs.
 
     :param _announce: broadcasts that this node has finished the recovery of an epoch.
@@ -36,6 +41,11 @@ class Completion(Part):
     :param _became_clean: is called with each epoch that becomes clean.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _executor: Executor
+    _spawn: Spawn
     _causes: Causes
     _run: RunState
     _saved: SavedProgress
@@ -50,7 +60,6 @@ class Completion(Part):
     _became_clean: Callable[[int], None]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._finished: dict[int, set[NodeId]] = {}  # by epoch
 
     @property
@@ -162,9 +171,11 @@ class Completion(Part):
 
 
 @dataclass(eq=False, repr=False)
-class Runner(Part):
+class Runner:
     """Runs the recoveries of one node, one at a time."""
 
+    _state: SheepState
+    _writer: ShardWriter
     _causes: Causes
     _run: RunState
     _planner: Planner

@@ -17,10 +17,13 @@ from dataclasses import dataclass, replace
 
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.interfaces import Awaited
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
+from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring, weighted_ring
@@ -29,13 +32,17 @@ AT_ONCE = 64  # objects that are placed without yielding
 
 
 @dataclass(eq=False, repr=False)
-class Deferral(Part):
+class Deferral:
     """Tracks the absent nodes, as this node knows them."""
 
+    _state: SheepState
+    _placer: Placer
+    _executor: Executor
+    _clock: Clock
+    _index: StaleIndex
     _grace_s: float
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._vacant_in = 0  # the last epoch in which this node's position was vacant, since the last clean one
         self._maintenance: dict[NodeId, Awaited] = {}
         # The nodes that have left since the last clean epoch, and the end of their grace period. One that returns stays

@@ -10,6 +10,7 @@ from functools import partial
 
 import anyio
 
+from sheepdog.contracts.services import Clock
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.interfaces import Awaited
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
@@ -17,8 +18,9 @@ from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.lister import LIST_RETRY_S
 from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.purge import Purger
-from sheepdog.daemon.recovery.shared_state import Causes, Part, RunState
+from sheepdog.daemon.recovery.shared_state import Causes, RunState, SharedState
 from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S, Missing
+from sheepdog.daemon.state import SheepState
 from sheepdog.errors import SheepdogError
 from sheepdog.model.plural import plural
 
@@ -28,13 +30,16 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class FetchLoop(Part):
+class FetchLoop:
     """Decides when the listed shards of one node are fetched.
 
     :param _announce: broadcasts that this node is ready for the end of an epoch's kept ring.
     :param _withdraw: broadcasts that it no longer is.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _clock: Clock
     _causes: Causes
     _run: RunState
     _missing: Missing
@@ -46,7 +51,6 @@ class FetchLoop(Part):
     _withdraw: Callable[[int], Awaitable[None]]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._maintenance_changes = 0
         self._ready_in = 0  # the epoch in which the others may count this node as ready
 

@@ -17,8 +17,10 @@ from typing import TypeAlias
 import anyio
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ObjectStore, ShardKey
-from sheepdog.daemon.recovery.peer_queries import ObjectsQuery
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.peer_queries import Ask, ObjectsQuery
 from sheepdog.daemon.recovery.records.groups import (
     INSIDE,
     LIVE,
@@ -31,9 +33,13 @@ from sheepdog.daemon.recovery.records.groups import (
     vid_of_group,
 )
 from sheepdog.daemon.recovery.records.notes import Progress
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.fetch import Finder
+from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import is_data, is_inode, vid_of
@@ -86,17 +92,24 @@ class Listed:
 
 
 @dataclass(eq=False, repr=False)
-class Lister(Part):
+class Lister:
     """Lists the objects of the other members in the current epoch.
 
     :param _met: ``met(node, epoch)`` is called when a member has answered under that epoch.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _peers: PeerPool
+    _executor: Executor
+    _index: StaleIndex
+    _ask: Ask
     _finder: Finder
     _met: Callable[[NodeId, int], None]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._absences = 0  # how often this node has ceased to be a member
         self._asked_after = -1  # that count when all members last reported their clean epochs
         self._state.observe(self._state_changed)

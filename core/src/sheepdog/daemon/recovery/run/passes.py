@@ -13,13 +13,19 @@ from itertools import islice
 
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects.placement import Placer
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.daemon.runtime.awaiting import for_each
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
 from sheepdog.model.capacity import headroom
 from sheepdog.model.ids import always_replicated, vid_of
@@ -31,11 +37,18 @@ AT_ONCE = 1024  # shards that are tried in batches before the rest of them is fe
 
 
 @dataclass(eq=False, repr=False)
-class Crowding(Part):
+class Crowding:
     """Tracks how much space the disks of one node have left for recovery."""
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _clock: Clock
+    _index: StaleIndex
+
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._failure = True  # a node or disk has been missing since the last clean epoch
         self._room: dict[str, int] = {}  # free bytes for recovery by path, at the last measurement
         self._taken = 0  # bytes that recovery has claimed since then
@@ -88,16 +101,17 @@ class Crowding(Part):
 
 
 @dataclass(eq=False, repr=False)
-class Passes(Part):
+class Passes:
     """Runs the passes of one node over its list of missing shards."""
 
+    _shared: SharedState
+    _pace: Pace
     _missing: Missing
     _batches: Batches
     _marker: StaleMarker
     _crowding: Crowding
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self.paused = False
         """The last pass has left shards out because a disk is nearly full."""
         self.batched: Set[ShardKey] = frozenset()

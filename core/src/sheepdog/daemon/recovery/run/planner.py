@@ -6,25 +6,35 @@ import logging
 from dataclasses import dataclass
 from functools import partial
 
+from sheepdog.contracts.services import Clock, Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.daemon.recovery.run.deferral import Deferral
 from sheepdog.daemon.recovery.run.lister import Lister
+from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.run.passes import Crowding, Passes
 from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.shared_state import RECOVERING, Cause, Causes, Part, RunState
+from sheepdog.daemon.recovery.shared_state import RECOVERING, Cause, Causes, RunState, SharedState
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
 from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.plural import plural
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class Planner(Part):
+class Planner:
     """Decides which shards the recovery of one node has to fetch or move."""
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _executor: Executor
+    _clock: Clock
+    _pace: Pace
     _causes: Causes
     _run: RunState
     _marker: StaleMarker
@@ -38,7 +48,6 @@ class Planner(Part):
     _ring_of: RingOf
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._placed_at = 0  # ``Causes.doubts`` when no shard was on the wrong disk
         self._relocated: set[ShardKey] = set()  # the misplaced shards that this recovery has listed
         self._cramped: list[int] = []  # objects with shards here, for which the ring has too few zones to read them

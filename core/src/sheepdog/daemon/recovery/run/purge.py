@@ -16,14 +16,19 @@ from functools import partial
 
 import anyio
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.decide.answers import LIVE
 from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX
+from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.batches import Batches
 from sheepdog.daemon.recovery.transfer.fetch import Finder, indexes
 from sheepdog.daemon.runtime.awaiting import for_each
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError
 
 logger = logging.getLogger(__name__)
@@ -34,15 +39,20 @@ RETRY_S_MAX = 300.0
 
 
 @dataclass(eq=False, repr=False)
-class Purger(Part):
+class Purger:
     """Empties the stale area of one node."""
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _index: StaleIndex
     _finder: Finder
     _references: ReferenceChecker
     _batches: Batches
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._purges = 0
 
     async def purge(self, generation: int, again: bool) -> None:

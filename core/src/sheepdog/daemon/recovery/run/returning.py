@@ -9,16 +9,25 @@ from dataclasses import dataclass
 import anyio
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.decide.validity import excluded_in
+from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.records.change_sources import changed_in_absence
 from sheepdog.daemon.recovery.records.notes import Absence, Progress
+from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
 from sheepdog.daemon.recovery.run.stale_marker import AT_ONCE, StaleMarker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.standby import Standby
 from sheepdog.daemon.recovery.state import ABSENT, EMPTIED, RETURNING
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_data
 from sheepdog.model.node import Node
@@ -29,12 +38,19 @@ RETRY_S = 0.5
 
 
 @dataclass(eq=False, repr=False)
-class Returning(Part):
+class Returning:
     """Implements ``retire_all``, ``retire_outdated`` and ``note_retired`` of ``interfaces.Recovery``.
 
     :param _ring_of: reads the log, since the state has no ring of its epoch before the join. It raises nothing.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _writer: ShardWriter
+    _ask: Ask
     _marker: StaleMarker
     _catch_up: CatchUp
     _ring_of: RingOf
@@ -142,13 +158,19 @@ class Returning(Part):
 
 
 @dataclass(eq=False, repr=False)
-class SavedProgress(Part):
+class SavedProgress:
     """Loads, resets and saves the ``Progress`` of one node."""
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _executor: Executor
+    _spawn: Spawn
+    _index: StaleIndex
+    _unproven: UnprovenReplicas
     _marker: StaleMarker
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self.started = False
         """``start`` or ``reset`` has run."""
 
@@ -171,12 +193,12 @@ class SavedProgress(Part):
             self._marker.missed(noted.unchecked(state.epoch))
         self.record_disks()
         noted.unproven = noted.unproven and not shared.replicas.is_sifted
-        own = self._shards.store.checksummed if shared.has_disks else None
-        writes = own.take_last_writes() if own is not None else {}
+        store = self._shards.store
+        writes = store.checked.take_last_writes()
         if crashed and not shared.replicas.is_sifted:
             marked = shared.notes.recall()
             shared.divergent.be_cautious(marked)
-            if own is not None:
+            if store.abilities.tells_bad_blocks:
                 shared.disputed.begin(marked, writes)
             if marked:
                 logger.info("objects whose replicas may differ: %d", len(marked))

@@ -22,11 +22,17 @@ from typing import TypeAlias
 import anyio
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, ShardKey
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery.decide.validity import excluded_in, keeps_all
 from sheepdog.daemon.recovery.records.groups import Bitmaps, add_to, all_oids, bitmaps_of
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.fetch import RingOf
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.tombstones import read_tombstone
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import inode_oid, vid_of
@@ -41,16 +47,22 @@ AT_ONCE = 256  # objects that are checked without yielding, and marked stale tog
 
 
 @dataclass(eq=False, repr=False)
-class StaleMarker(Part):
+class StaleMarker:
     """Checks the store against each epoch, and marks stale the shards that did not belong here.
 
     :param _ring: returns the ring of an epoch, or ``None`` if no node knows it any more.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _index: StaleIndex
+    _writer: ShardWriter
     _ring: RingOf
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._rings: list[_Unchecked] = []  # not checked yet
         self.handed: dict[tuple[int, int], Bitmaps] = {}
         """The shards that new epochs have marked stale during this membership, by their last epoch and their index."""

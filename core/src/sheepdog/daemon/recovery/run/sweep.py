@@ -36,14 +36,19 @@ from functools import partial
 import anyio
 from anyio.lowlevel import checkpoint
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.objects.queues import Done
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
 from sheepdog.daemon.recovery.run.lister import Lister
-from sheepdog.daemon.recovery.shared_state import Part
 from sheepdog.daemon.recovery.transfer.fetch import Finder
 from sheepdog.daemon.requests.retries import collect
 from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, SheepdogError, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import index_of, inode_oid, is_attribute, is_data, is_inode, is_ledger, vid_of
@@ -58,13 +63,19 @@ DELAY_S = 3.0  # so that several deletions in a row cause one sweep
 
 
 @dataclass(eq=False, repr=False)
-class Sweeper(Part):
+class Sweeper:
     """Sweeps the objects of one node.
 
     :param _whole: returns whether the current epoch is clean.
     :param _confirm: returns when all members have stored the metadata that this node has, or raises.
     """
 
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Spawn
     _whole: Callable[[], bool]
     _references: ReferenceChecker
     _finder: Finder
@@ -72,7 +83,6 @@ class Sweeper(Part):
     _confirm: Callable[[], Awaitable[None]]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._due = False
         self._running = False
         self._hurried = anyio.Event()

@@ -12,15 +12,19 @@ from typing import TypeAlias
 import anyio
 
 from sheepdog.contracts.incoming import Incoming
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
+from sheepdog.daemon.recovery.peer_queries import Ask
 from sheepdog.daemon.recovery.records.versions import AWAITS_DISK, SUSPECT, VERSION, VersionReader
-from sheepdog.daemon.recovery.run.pace import PIECE_BYTES, PIECE_BYTES_MIN
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.run.pace import PIECE_BYTES, PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer import differences, fingerprints
 from sheepdog.daemon.recovery.transfer.patch import Patch, Run, placed
 from sheepdog.daemon.recovery.transfer.shard_writer import PieceWriter
+from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, TransportError
@@ -60,11 +64,19 @@ def require_checked(shards: Shards, key: ShardKey) -> None:
 
 
 @dataclass(eq=False, repr=False)
-class Asker(Part):
+class Asker:
     """Reads shards from single nodes, on behalf of a recovering node."""
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _peers: PeerPool
+    _executor: Executor
+    _reader: VersionReader
+    _ask: Ask
+    _pace: Pace
+
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._spare: list[bytearray] = []  # buffers for pieces; reusing memory is faster than allocating it
 
     async def ask(

@@ -9,31 +9,36 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
+from sheepdog.daemon.objects.placement import Placer
 from sheepdog.daemon.recovery import peer_queries as queries
-from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, BatchQuery, ReplicasQuery
+from sheepdog.daemon.recovery.peer_queries import SHARDS_MAX, Ask, BatchQuery, ReplicasQuery
 from sheepdog.daemon.recovery.records.change_sources import changed_since
 from sheepdog.daemon.recovery.records.groups import Bitmaps, has
-from sheepdog.daemon.recovery.run.pace import PIECE_BYTES
-from sheepdog.daemon.recovery.shared_state import Part
-from sheepdog.daemon.recovery.transfer import fingerprints
+from sheepdog.daemon.recovery.records.versions import StaleIndex
+from sheepdog.daemon.recovery.run.pace import PIECE_BYTES, Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.differences import SIZE_BYTES_MIN
 from sheepdog.daemon.recovery.transfer.fetch import indexes
 from sheepdog.daemon.recovery.transfer.fingerprints import Fingerprinter
 from sheepdog.daemon.recovery.transfer.patch import Relative, closest
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.shards import Done
+from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.errors import InvalidParameters, ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.held import held, size_of
@@ -47,8 +52,19 @@ ABSENT, ALONE = 0, 1  # in place of a replica: the node has none; it needs a fet
 
 
 @dataclass(eq=False, repr=False)
-class Batches(Part):
+class Batches:
     """Sends and answers batch requests, on a node that has a store."""
+
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _batcher: Batcher
+    _index: StaleIndex
+    _unproven: UnprovenReplicas
+    _ask: Ask
+    _pace: Pace
 
     @property
     def usable(self) -> bool:
@@ -139,7 +155,7 @@ class Batches(Part):
         def work(keys: list[ShardKey]) -> list[ShardKey]:
             there = store.existing(keys)
             new = [_new_shard(key, sizes[key], found[key][0]) for key in keys if key not in there]
-            store.create_many(new, {key for key in keys if found[key][1]}, durable=durable)
+            store.create_many(new, {key for key in keys if found[key][1]})
             if durable and there:
                 store.sync(there)
             return keys
@@ -237,7 +253,7 @@ class Batches(Part):
                 return {"live": [key in live for key in keys]}
             case queries.SumsQuery():
                 return {"sums": await self._executor.run(lambda: [_summary(store, key) for key in keys])}
-            case queries.RelativeQuery() if fingerprints.AVAILABLE and len(keys) == 1:
+            case queries.RelativeQuery() if len(keys) == 1:
                 printer = Fingerprinter(keys[0].oid, self._state.ctime, query.field)
                 return (await self._executor.run(partial(closest, store, keys[0], printer)))._asdict()
             case ReplicasQuery():
@@ -251,7 +267,7 @@ def _read_some(store: LocalStore, query: ReplicasQuery, changing: Set[ShardKey])
     """Reads the replicas in order, until the answer has the requested size."""
     keys, found, room = query.keys, list[object](), min(query.bytes, PIECE_BYTES)
     likely = keys[: room // BLOCK_BYTES + 1]
-    resting = store.read_batch(likely, SIZE_BYTES_MIN)
+    resting = _read_batch(store, likely)
     for key, theirs in zip(keys, query.digests, strict=False):
         if (shard := next(resting, None)) is None or key in changing:
             one = ALONE if key in changing else _read(store, key, None)
@@ -267,6 +283,12 @@ def _read_some(store: LocalStore, query: ReplicasQuery, changing: Set[ShardKey])
         if room <= 0:
             break
     return found
+
+
+def _read_batch(store: LocalStore, keys: Sequence[ShardKey]) -> Iterator[NewShard | None]:
+    """May stop early. The caller reads the rest singly, which reports errors."""
+    with suppress(StoreError):
+        yield from store.checked.read_batch(keys, SIZE_BYTES_MIN)
 
 
 def _summary(store: LocalStore, key: ShardKey) -> int:

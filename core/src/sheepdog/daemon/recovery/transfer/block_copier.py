@@ -10,17 +10,21 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.objects.placement import Placement
-from sheepdog.daemon.recovery.peer_queries import ChangedBlocksQuery
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.objects.placement import Placement, Placer
+from sheepdog.daemon.recovery.peer_queries import Ask, ChangedBlocksQuery
+from sheepdog.daemon.recovery.run.pace import Pace
 from sheepdog.daemon.recovery.transfer.coded import blocks_from
 from sheepdog.daemon.recovery.transfer.fetch import indexes
 from sheepdog.daemon.recovery.transfer.patch import Patch
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
 from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
@@ -73,12 +77,19 @@ class _Object:
 
 
 @dataclass(eq=False, repr=False)
-class BlockCopier(Part):
+class BlockCopier:
     """Sends and answers these requests, on a node that has a store.
 
     :param _release: is ``ShardUndo.release``.
     """
 
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _writer: ShardWriter
+    _ask: Ask
+    _pace: Pace
     _release: Callable[[ShardKey], bool]
 
     async def copy(self, blocks: Mapping[ShardKey, int], *, urgent: bool) -> set[ShardKey]:

@@ -13,17 +13,20 @@ from dataclasses import dataclass
 from functools import partial
 
 from sheepdog.contracts.redundancy import RedundancyScheme
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import Buffer, ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Found
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.recovery.transfer.asking import Asker, NotUnderstood
 from sheepdog.daemon.recovery.transfer.differences import RUNS_MAX, content_of, runs_of, worth_comparing
-from sheepdog.daemon.recovery.transfer.fetch import Ask, Finder
+from sheepdog.daemon.recovery.transfer.fetch import Finder, ShardQuestion
 from sheepdog.daemon.recovery.transfer.patch import Patch, Run, placed
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
 from sheepdog.daemon.runtime.awaiting import each
 from sheepdog.daemon.storage.block_sums import INSIDE
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.node import NodeId
 from sheepdog.wire.results import Result
@@ -38,7 +41,7 @@ def shard_from(scheme: RedundancyScheme, parts: Mapping[int, Buffer], index: int
 
 def has_fingerprints(placement: Placement) -> bool:
     size, linear = placement.shard_bytes, bool(placement.scheme.field_polynomial)
-    return fingerprints.AVAILABLE and linear and worth_comparing(size) and not size & INSIDE
+    return linear and worth_comparing(size) and not size & INSIDE
 
 
 def blocks_from(
@@ -66,12 +69,16 @@ async def read_parts(
 
 
 @dataclass(eq=False, repr=False)
-class StandbyShards(Part):
+class StandbyShards:
     """Makes standby shards. A node that has a stale version reads only the blocks whose ``fingerprints`` differ.
 
     :param _release: is ``ShardUndo.release``.
     """
 
+    _shared: SharedState
+    _shards: Shards
+    _executor: Executor
+    _writer: ShardWriter
     _finder: Finder
     _release: Callable[[ShardKey], bool]
 
@@ -115,7 +122,7 @@ class StandbyShards(Part):
         return Patch(size, blocks, base=lambda: content, reserved=found.reserved, verified=found.vouched)
 
 
-async def _ask_enough(ask: Ask, key: ShardKey, placement: Placement, length: int) -> Found | None:
+async def _ask_enough(ask: ShardQuestion, key: ShardKey, placement: Placement, length: int) -> Found | None:
     """An answer of that length from the node that serves the shard's index, or else from D other nodes."""
     found = Found()
     for index in sorted(placement.positions, key=lambda index: index != key.index):

@@ -49,7 +49,7 @@ POINT_BYTES_MAX = 1 << 20
 # The ring of an epoch, or None if no member knows it. Raises TransportError if only a silent member may know it.
 RingOf: TypeAlias = Callable[[int], Awaitable[Ring | None]]
 MissedOf: TypeAlias = Callable[[int, int], Awaitable[tuple[int, set[NodeId]]]]  # as ``ShardUndo.missed``
-Ask: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
+ShardQuestion: TypeAlias = Callable[[NodeId, ShardKey, Placement, int], Awaitable[Answer]]
 
 
 @dataclass(eq=False, repr=False)
@@ -95,7 +95,7 @@ class Finder(Asker):
         skip_own: bool,
         receive: Receive | None = None,
         base: Base | None = None,
-        ask: Ask | None = None,
+        ask: ShardQuestion | None = None,
     ) -> Found:
         """Finds the newest ``need`` shards of the object: one replica, or that many erasure-coded shards.
 
@@ -150,7 +150,7 @@ class Finder(Asker):
             informed.add(node)
 
     async def _search(
-        self, oid: int, placement: Placement, need: int, skip_own: bool, ask: Ask, asked: set[NodeId]
+        self, oid: int, placement: Placement, need: int, skip_own: bool, ask: ShardQuestion, asked: set[NodeId]
     ) -> Found:
         """:param asked: gets the nodes that have answered."""
         state, progress = self._state, self._shared.progress

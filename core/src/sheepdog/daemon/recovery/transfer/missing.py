@@ -14,20 +14,28 @@ from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.incoming import Incoming
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.objects.placement import Placement
+from sheepdog.daemon.interfaces import Spawn
+from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.recovery.decide.answers import LIVE, Found
+from sheepdog.daemon.recovery.records.versions import StaleIndex
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.run.pace import PIECE_BYTES_MIN
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.run.pace import PIECE_BYTES_MIN, Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.bad_blocks import WITH_BAD_BLOCKS
 from sheepdog.daemon.recovery.transfer.coded import StandbyShards
 from sheepdog.daemon.recovery.transfer.differences import content_of
 from sheepdog.daemon.recovery.transfer.fetch import Finder, search_elsewhere
 from sheepdog.daemon.recovery.transfer.patch import Patch
 from sheepdog.daemon.recovery.transfer.salvage import Salvage
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
+from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.requests.retries import RETRYABLE
 from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, SheepdogError, StoreDeviceError, TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.held import digest
@@ -46,13 +54,24 @@ Fetched: TypeAlias = Callable[[int], None]
 
 
 @dataclass(eq=False, repr=False)
-class Missing(Part):
+class Missing:
     """The shards that this node lacks.
 
     :param _all_tried: is called when nothing is left to be recovered.
     :param _none_in_vain: is called when the last shard that could not be recovered is here after all, or is not needed.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _peers: PeerPool
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Spawn
+    _index: StaleIndex
+    _writer: ShardWriter
+    _pace: Pace
     _references: ReferenceChecker
     _finder: Finder
     _salvage: Salvage
@@ -61,7 +80,6 @@ class Missing(Part):
     _none_in_vain: Callable[[], None]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self.todo: dict[ShardKey, None] = {}
         """The shards that are still to be recovered."""
         self.misplaced: set[ShardKey] = set()

@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, Found
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.recovery.transfer.asking import NotUnderstood
 from sheepdog.daemon.recovery.transfer.batches import Batches
@@ -37,9 +38,11 @@ class _SourceMoved(Exception):
 
 
 @dataclass(eq=False, repr=False)
-class Patcher(Part):
+class Patcher:
     """Computes the patches for the objects of which this node is the primary."""
 
+    _shared: SharedState
+    _executor: Executor
     _finder: Finder
     _references: ReferenceChecker
     _batches: Batches

@@ -20,13 +20,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias, TypeVar
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
+from sheepdog.daemon.interfaces import Spawn
 from sheepdog.daemon.objects.missing import part_of
-from sheepdog.daemon.objects.placement import Placement
+from sheepdog.daemon.objects.placement import Placement, Placer
 from sheepdog.daemon.objects.verdicts import Inspection, Verdict, best_of, corrupt_knows_more
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.run.pace import Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer import differences
 from sheepdog.daemon.recovery.transfer.asking import require_checked
 from sheepdog.daemon.recovery.transfer.bad_blocks import WITH_BAD_BLOCKS
@@ -37,7 +40,12 @@ from sheepdog.daemon.recovery.transfer.missing import Missing
 from sheepdog.daemon.recovery.transfer.patch import Patch
 from sheepdog.daemon.recovery.transfer.patching import Patcher
 from sheepdog.daemon.recovery.transfer.salvage import Repair, Salvage
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.runtime.awaiting import each, result_of
+from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, RequestError, ShardCorrupt, SheepdogError, StoreDeviceError
 from sheepdog.model.ids import is_sparse
 from sheepdog.model.node import NodeId
@@ -57,12 +65,22 @@ TRIMMED_BYTES_MAX = 64 << 10  # a node shares blocks with a shard's relatives on
 
 
 @dataclass(eq=False, repr=False)
-class Resyncer(Part):
+class Resyncer:
     """Resyncs and rebuilds the objects of which this node is the primary.
 
     :param _inspect_all: verifies the replicas of an object against their checksums.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _executor: Executor
+    _batcher: Batcher
+    _spawn: Spawn
+    _writer: ShardWriter
+    _unproven: UnprovenReplicas
+    _pace: Pace
     _missing: Missing
     _references: ReferenceChecker
     _finder: Finder
@@ -71,7 +89,6 @@ class Resyncer(Part):
     _inspect_all: InspectAll
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self.no_room: set[int] = set()
         """The objects whose last resync has failed on a full disk."""
 

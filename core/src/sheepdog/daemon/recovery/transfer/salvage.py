@@ -17,6 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.cluster.messages import Fields
@@ -24,23 +25,28 @@ from sheepdog.daemon.objects.placement import Placement
 from sheepdog.daemon.recovery.decide.answers import LIVE, Answer, BadBlocks, Checksums, Found
 from sheepdog.daemon.recovery.peer_queries import (
     BLOCKS_MAX,
+    Ask,
     BadBlocksQuery,
     BlocksQuery,
     GoodBlocksQuery,
     StaleBlocksQuery,
     UnchangedQuery,
 )
+from sheepdog.daemon.recovery.records.versions import StaleIndex, VersionReader
 from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer import bad_blocks
 from sheepdog.daemon.recovery.transfer.asking import NotUnderstood, require_checked
 from sheepdog.daemon.recovery.transfer.block_solver import checksums_of_row, solve
 from sheepdog.daemon.recovery.transfer.coded import shard_from
 from sheepdog.daemon.recovery.transfer.differences import runs_of
-from sheepdog.daemon.recovery.transfer.fetch import Ask, Finder, indexes
+from sheepdog.daemon.recovery.transfer.fetch import Finder, ShardQuestion, indexes
 from sheepdog.daemon.recovery.transfer.patch import Patch, placed
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
 from sheepdog.daemon.runtime.awaiting import each
+from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, INSIDE, block_count
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import RequestError, SheepdogError, TransportError
 from sheepdog.model.ids import data_oid, index_of, is_data, vid_of
 from sheepdog.model.node import NodeId
@@ -88,12 +94,20 @@ class Repair(NamedTuple):
 
 
 @dataclass(eq=False, repr=False)
-class Salvage(Part):
+class Salvage:
     """Asks for and serves the blocks of damaged shards, on a node that has a store.
 
     The methods that ask raise ``TransportError`` if a node does not answer, and OLD_NODE_VER in a new epoch.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _executor: Executor
+    _index: StaleIndex
+    _reader: VersionReader
+    _unproven: UnprovenReplicas
+    _ask: Ask
     _finder: Finder
     _references: ReferenceChecker
 
@@ -174,7 +188,7 @@ class Salvage(Part):
         return list(filter(None, shards))
 
     async def _find(
-        self, oid: int, placement: Placement, ask: Ask, *, skip_own: bool
+        self, oid: int, placement: Placement, ask: ShardQuestion, *, skip_own: bool
     ) -> tuple[Found, dict[Place, Answer]]:
         """As ``Finder.find``, with the whole answer of each source."""
         answers: dict[Place, Answer] = {}

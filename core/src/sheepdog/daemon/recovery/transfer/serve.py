@@ -12,11 +12,14 @@ import cbor2
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.decide.answers import LIVE
-from sheepdog.daemon.recovery.records.versions import AWAITS_DISK, SUSPECT, VERSION
-from sheepdog.daemon.recovery.shared_state import Part
-from sheepdog.daemon.recovery.transfer import fingerprints
+from sheepdog.daemon.recovery.records.versions import AWAITS_DISK, SUSPECT, VERSION, StaleIndex, VersionReader
+from sheepdog.daemon.recovery.run.pace import Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.differences import SIZE_BYTES_MAX
 from sheepdog.daemon.recovery.transfer.fingerprints import Fingerprinter
+from sheepdog.daemon.recovery.unproven import UnprovenReplicas
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, SheepdogError
 from sheepdog.toolkit.net.file_ranges import FileRange
 from sheepdog.wire.buffers import new_buffer
@@ -32,8 +35,16 @@ Answer: TypeAlias = Callable[[int, Any, bytes], None]  # result, body (Any: on s
 
 
 @dataclass(eq=False, repr=False)
-class VersionServer(Part):
+class VersionServer:
     """Answers from the store and the recovery state of one node."""
+
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _index: StaleIndex
+    _reader: VersionReader
+    _unproven: UnprovenReplicas
+    _pace: Pace
 
     def serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         """Sends the live shard, or else a stale version of the requested epoch or a later one.
@@ -59,9 +70,7 @@ class VersionServer(Part):
     def _serve(self, key: ShardKey, request: Request, answer: Answer) -> None:
         epoch = 1 if request.flags & Flag.WILDCARD else request.tgt_epoch
         offset, length = request.offset, request.data_length
-        if request.flags & BLOCK_HASHES and key.index != REPLICA and not fingerprints.AVAILABLE:
-            self._serve_read(key, epoch, 0, 0, answer)
-        elif request.flags & BLOCK_HASHES or (request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN):
+        if request.flags & BLOCK_HASHES or (request.flags & WITHOUT_ZEROS and length >= ROOM_BYTES_MIN):
             self._serve_encoded(key, epoch, offset, length, request.flags, answer)
         elif request.flags & ASKER_COMPARES:
             self._serve_unread(key, epoch, offset, length, answer)
@@ -71,11 +80,11 @@ class VersionServer(Part):
     def _serve_unread(self, key: ShardKey, epoch: int, offset: int, length: int, answer: Answer) -> None:
         """Sends the live shard from its file with a digest of its checksums, if possible. The asker verifies it."""
         shards = self._shards
-        checked = shards.store.checksums
+        unread = shards.store.abilities.unread
 
         def work() -> tuple[FileRange, int] | None:
             with suppress(ObjectNotFound):
-                return checked.unread(key, offset, length) if checked is not None else None
+                return unread(key, offset, length)
             return None
 
         def done(result: int, found: tuple[FileRange, int] | None) -> None:
@@ -111,7 +120,7 @@ class VersionServer(Part):
 
         cached = None
         with suppress(SheepdogError):  # the worker thread meets the same error, and reports it
-            if shards.store.try_summary(key):  # all its checksums are known, and in memory
+            if shards.store.checked.try_summary(key):  # all its checksums are known, and in memory
                 cached = shards.store.try_read_into(key, view, offset_bytes=offset)
         if cached is not None:
             done(0, (cached, LIVE, True, reader.reserved(key, LIVE)))

@@ -18,14 +18,20 @@ from functools import partial
 from typing import Any
 
 from sheepdog.contracts.redundancy import RedundancyScheme
+from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
 from sheepdog.daemon.cluster.messages import Fields
-from sheepdog.daemon.interfaces import Objects
-from sheepdog.daemon.objects.placement import SchemeOf
-from sheepdog.daemon.recovery.shared_state import Part
+from sheepdog.daemon.interfaces import Objects, Spawn
+from sheepdog.daemon.objects.placement import Placer, SchemeOf
+from sheepdog.daemon.recovery.run.pace import Pace
+from sheepdog.daemon.recovery.shared_state import SharedState
 from sheepdog.daemon.recovery.transfer.patch import Patch
+from sheepdog.daemon.recovery.transfer.shard_writer import ShardWriter
 from sheepdog.daemon.requests.member_commands import ask_member
+from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.daemon.schemes import scheme_for
+from sheepdog.daemon.state import SheepState
+from sheepdog.daemon.storage.shards import Shards
 from sheepdog.errors import ObjectNotFound, ProtocolError, RequestError, SheepdogError, StoreFull
 from sheepdog.model.capacity import CROWDED, headroom
 from sheepdog.model.ids import always_replicated, is_attribute, vid_of
@@ -54,18 +60,26 @@ class _Run:
 
 
 @dataclass(eq=False, repr=False)
-class Staging(Part):
+class Staging:
     """Sends and receives staged shards, on a node that has a store.
 
     :param _calm: a number that changes with each cause to recover; ``None`` until the epoch is clean.
     """
 
+    _shared: SharedState
+    _state: SheepState
+    _shards: Shards
+    _placer: Placer
+    _peers: PeerPool
+    _executor: Executor
+    _spawn: Spawn
+    _writer: ShardWriter
+    _pace: Pace
     _scheme_of: SchemeOf
     _objects: Callable[[], Objects]
     _calm: Callable[[], int | None]
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self._moves: Collection[str] = ()  # the tokens of those in progress
         self._runs: dict[str, _Run] = {}
 
