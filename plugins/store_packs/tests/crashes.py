@@ -13,7 +13,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from sheepdog.api import file_io, native_io
-from sheepdog_store_packs import commits, importing
+from sheepdog_store_packs import commits
+from sheepdog_store_packs.edges import saved_checksums
 from sheepdog_store_packs.index import Index
 
 from .helpers import BLOCK, killed
@@ -47,7 +48,12 @@ class Medium:
             monkeypatch.setattr(os, name, lambda _: None)
             self._follow(os, name, self._flushed)
         self._follow(os, "unlink", lambda path: self._versions.pop(Path(path), None))
-        for owner, name in ((os, "setxattr"), (Index, "commit"), (Index, "set_format"), (importing, "remove_path")):
+        for owner, name in (
+            (os, "setxattr"),
+            (Index, "commit"),
+            (Index, "set_format"),
+            (saved_checksums, "remove_path"),
+        ):
             self._follow(owner, name, lambda *_: None)
         self._follow(native_io, "write_parts", lambda parts, _: [self._changed(part[0].fd) for part in parts])
         write_parts = native_io.write_parts

@@ -1,4 +1,4 @@
-"""The checksums of releases 1.3 (a database) and 1.2 (files) are imported, and protect their shards meanwhile."""
+"""The checksums of releases 1.3 (a database) and 1.2 (files) are imported before the store serves."""
 
 import os
 import random
@@ -12,8 +12,8 @@ from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved, pack_saved
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import get, get_stale
-from sheepdog_store_packs import importing, verifying
 from sheepdog_store_packs.checksums import checksums_of
+from sheepdog_store_packs.edges import importing, saved_checksums
 from sheepdog_store_packs.records import numbers_record
 from sheepdog_store_packs.restoring import HAD_PACKS
 from sheepdog_store_packs.testing import packed_shards
@@ -67,14 +67,8 @@ class Upgraded:
 
 @pytest.fixture(params=["1.3", "1.2"])
 def upgraded(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(verifying, "IMPORTED_AT_ONCE", 2)
+    monkeypatch.setattr(importing, "IMPORTED_AT_ONCE", 2)
     return Upgraded(tmp_path, request.param)
-
-
-def finish(store):
-    while store.reclaim_wanted:
-        store.reclaim()
-    assert not store.imports_checksums
 
 
 def use(store):
@@ -90,41 +84,34 @@ def assert_verified(store):
     assert store.vouched(STALE, offset_bytes=0, length_bytes=SIZE, epoch=3) and list(store.unknown_keys()) == [BUSY]
 
 
-def test_requests_before_the_background_pass(upgraded):
-    """Each imports its shard first. The event loop declines until then."""
-    with upgraded.open() as store:
-        assert store.imports_checksums and store.exists(ROTTEN) and store.exists(WRITTEN)
-        assert store.try_read_into(ROTTEN, memoryview(bytearray(BLOCK)), offset_bytes=BLOCK) is None
-        assert not store.try_write(WRITTEN, b"new", offset_bytes=5)
+def test_the_first_start(upgraded, caplog):
+    """It shows its progress, and afterwards nothing needs the saved checksums."""
+    with caplog.at_level("INFO"), upgraded.open() as store:
+        assert not list(upgraded.disk.glob("packs/sums.*")) and not store.imports_checksums
         with pytest.raises(ShardCorrupt):
             get(store, ROTTEN)
-
         use(store)
 
+    assert "importing checksums, 0 shards are done" in caplog.text
+    with closing(thin_store(upgraded.disk)) as store:
         assert [get(store, one) for one in (WRITTEN, COPIED, COPY)] == [CHANGED, CHANGED, CONTENT]
         assert_verified(store)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
-def test_the_background_pass(upgraded, restarts):
-    """It continues after a clean stop, and then nothing needs the saved checksums."""
-    if restarts:
-        with upgraded.open() as store:
-            store.reclaim()
-            use(store)
-    with upgraded.open() as store:
-        finish(store)
-
-    assert not list(upgraded.disk.glob("packs/sums.*"))
+def test_an_unfinished_import(upgraded):
+    """Release 1.5 may have stopped in the middle of it, after a write. So has a store without ``saved_checksums``."""
     with closing(thin_store(upgraded.disk)) as store:
-        assert not store.imports_checksums
+        store.write(WRITTEN, CHANGED[:BLOCK], offset_bytes=0, durable=True)
+
+    with upgraded.open() as store:
+        assert get(store, WRITTEN) == CHANGED
         assert_verified(store)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_a_crash_at_every_step(upgraded, tmp_path, monkeypatch, power_loss):
-    """No checksum is lost, from the first start to the stop, with requests between the steps."""
+    """No checksum is lost, from the first start to the stop."""
     images, chance, armed = [], random.Random(0) if power_loss else None, [True]
 
     def moment():
@@ -134,41 +121,25 @@ def test_a_crash_at_every_step(upgraded, tmp_path, monkeypatch, power_loss):
     medium = Medium(monkeypatch, moment)
     medium.assume_durable(upgraded.disk)
     with upgraded.open() as store:
-        store.reclaim()
         use(store)
-        finish(store)
     armed.clear()
 
     assert len(images) > 30
     for image in images:
         with upgraded.open(image) as store:
-            finish(store)
             assert_verified(store)
         medium.drop(image)
 
 
-def test_side_files_are_discarded_after_a_downgrade(upgraded):
-    """Release 1.3 has changed a block without its checksum, which would now make it look corrupt."""
-    with upgraded.open() as store:
-        finish(store)
+def test_side_files_are_discarded_after_another_program(upgraded):
+    """It has changed a block without its checksum, which would now make it look corrupt."""
+    with upgraded.open():
+        pass
     upgraded.files.renew()
     upgraded.run_former_release(INTACT, b"new")
 
     with upgraded.open() as store:
         assert get(store, INTACT, 3, BLOCK) == b"new" and INTACT in store.unknown_keys()
-
-
-def test_a_downgrade_during_the_import(tmp_path):
-    """A write has not dropped its record, so both releases must take the database for outdated."""
-    upgraded = Upgraded(tmp_path, "1.3")
-    with upgraded.open() as store:
-        use(store)
-    with closing(sqlite3.connect(upgraded.disk / "packs/sums.db")) as database:
-        assert not importing.is_current(database, str(upgraded.disk / "packs"))
-    upgraded.run_former_release(BUSY, b"new")
-
-    with upgraded.open() as store:
-        assert get(store, WRITTEN) == CHANGED
 
 
 @pytest.mark.parametrize("damage", ["garbage", "older copy"])
@@ -178,17 +149,16 @@ def test_a_damaged_database_is_not_believed(tmp_path, damage):
     if damage == "garbage":
         (upgraded.disk / "packs/sums.db").write_bytes(b"garbage" * 1000)
     else:
-        (upgraded.disk / "packs/sums.end").write_bytes(importing._END.pack(*numbers_record(8)))
+        (upgraded.disk / "packs/sums.end").write_bytes(saved_checksums._END.pack(*numbers_record(8)))
 
     with upgraded.open() as store:
-        finish(store)
         assert get(store, ROTTEN, 3, BLOCK) == b"rot" and len(list(store.unknown_keys())) == len(KEYS) - 1
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 0)], ids=["missing", "empty"])
 def test_a_lost_side_file_ends_the_import(upgraded, damage):
     """It had the checksum of a write, in whose place the saved one would be imported again."""
-    with upgraded.open() as store:
+    with closing(thin_store(upgraded.disk)) as store:
         use(store)
     damage(min(upgraded.disk.glob("packs/*.sums")))
 

@@ -25,9 +25,6 @@ from contextlib import suppress
 from itertools import chain
 
 from sheepdog.api import (
-    ConfigError,
-    FileStore,
-    Layout,
     ObjectStore,
     StoppedDisk,
     StoreError,
@@ -37,20 +34,11 @@ from sheepdog.api import (
 )
 from sheepdog_store_packs.constants import PACKS
 from sheepdog_store_packs.databases import check_version
+from sheepdog_store_packs.edges.object_files import object_files
 from sheepdog_store_packs.restoring import forget_packs, has_packs
 from sheepdog_store_packs.store import PackedStore
 
 SHEEPDOG_API = (1, 6)
-
-
-class _Flat(Layout):
-    """The layout of ``plain``, which applies to the object files on the disks if no former store is given."""
-
-    def directory(self, oid: int) -> str:
-        return ""
-
-    def directories(self) -> tuple[str, ...]:
-        return ("",)
 
 
 @hookimpl
@@ -61,16 +49,14 @@ def sheepdog_object_store(options: StoreOptions) -> ObjectStore:
         take over.
     """
     check_version()
-    files = options.former or FileStore(options, _Flat())
-    if not isinstance(files, FileStore):
-        raise ConfigError(f"{', '.join(options.disks)}: a disk has packs; start the sheep with --store packs")
+    files = object_files(options)
     for disk in files.paths.disks if options.converting or options.replacing else ():
         with suppress(StoreError):  # the store reports that disk below
             if not has_packs(disk):
                 forget_packs(disk.path)  # the disk may have been part of another cluster
     # During a conversion, a call that is still running in the former store may create a file.
     if options.converting or any(chain(files.keys(), files.stale_keys())):
-        from sheepdog_store_packs.converting import ConvertingStore
+        from sheepdog_store_packs.edges.converting import ConvertingStore
 
         return ConvertingStore(files, options)
     files.release()

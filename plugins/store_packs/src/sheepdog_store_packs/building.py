@@ -27,7 +27,7 @@ from sheepdog_store_packs.layout import (
     serial_of_spare,
 )
 from sheepdog_store_packs.relatives import Relative
-from sheepdog_store_packs.verifying import import_checksums, sums_change
+from sheepdog_store_packs.verifying import sums_change
 
 PART_BYTES = 1 << 20  # compared at once
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
@@ -52,7 +52,6 @@ def share(
     disk: PackDisk, name: Name, source_name: Name, source: Layout, former: Layout | None, *, reserved: bool = False
 ) -> None:
     """Gives ``name`` the source's content in the same blocks, in place of its ``former`` layout."""
-    import_checksums(disk, source_name, source, final=True)
     disk.complete_writes(source_name.oid)
     with disk.lock:
         _freeze(disk, source_name, source, source.private)

@@ -360,8 +360,6 @@ class LoggedDisk(ABC):
         stamped = [pack for pack in packs if files.stamp(pack, state.commits) and durable]
         if durable:
             files.flush(packs)
-            if self.log.header.importing:  # a start takes a short side file for a lost one
-                files.side.flush()
         records: dict[int, Pack | None] = dict.fromkeys(self._removed) | packs
         records |= {pack: packs[pack]._replace(version=state.commits) for pack in stamped}
         self.index.commit(Changes(batch.shards, batch.slots, batch.due, records, state))

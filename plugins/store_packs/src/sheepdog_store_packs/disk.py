@@ -153,8 +153,7 @@ class PackDisk(OpenedDisk):
         if layout is None:
             with self.lock:
                 layout = None if self.alarm.reason or name in self.lost else self._recall(name)
-        saved = self.saved
-        return None if saved is not None and layout is not None and saved.is_due(layout) else layout
+        return layout
 
     def _recall(self, name: tuple[int, int, int]) -> Layout | None:
         """Caches the layout if it is in memory. The caller holds the lock."""

@@ -28,7 +28,6 @@ from sheepdog_store_packs.layout_table import TABLE_BYTES
 from sheepdog_store_packs.reclaim import Reclaimer
 from sheepdog_store_packs.records import name_of
 from sheepdog_store_packs.restoring import NoSpaceToOpen, attribute_of, has_packs
-from sheepdog_store_packs.verifying import Importer
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +63,6 @@ class PackDisks:
         self.set = disks
         self._options = options
         self._flush_marks: Callable[[], None] = lambda: None
-        self._importers: dict[PackDisk, Importer] = {}
         self._lock = threading.Lock()
         self._reclaimers: dict[PackDisk, Reclaimer] = {}
         self.lineage: Lineage = NoLineage()
@@ -98,7 +96,7 @@ class PackDisks:
     def _add(self, directory: Disk) -> PackDisk:
         disk = PackDisk(directory, self._options)
         disk.flush_marks = self._flush_marks
-        self._reclaimers[disk], self._importers[disk] = Reclaimer(disk), Importer(disk)
+        self._reclaimers[disk] = Reclaimer(disk)
         self.open += (disk,)
         for one in self.open:
             one.table.bytes_max = TABLE_BYTES // len(self.open)
@@ -116,22 +114,18 @@ class PackDisks:
     @property
     def has_work(self) -> bool:
         """Whether ``work`` has anything to do. Never waits."""
-        due = (disk.table.filled_to is not None or importer.is_due for disk, importer in self._usable_importers())
-        return any(due) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
+        return bool(self._filling()) or any(reclaimer.wanted for reclaimer in list(self._reclaimers.values()))
 
     def work(self) -> None:
-        """Does a step of each disk's work: freeing space, filling its table, importing checksums."""
+        """Does a step of each disk's work: freeing space, and filling its table."""
         for reclaimer in list(self._reclaimers.values()):
             if reclaimer.wanted:
                 reclaimer.step()
-        for disk, importer in self._usable_importers():
-            if disk.table.filled_to is not None:
-                disk.fill_table()
-            elif importer.is_due:
-                importer.step()
+        for disk in self._filling():
+            disk.fill_table()
 
-    def _usable_importers(self) -> list[tuple[PackDisk, Importer]]:
-        return [(disk, importer) for disk, importer in list(self._importers.items()) if not disk.alarm.reason]
+    def _filling(self) -> list[PackDisk]:
+        return [disk for disk in self.open if disk.table.filled_to is not None and not disk.alarm.reason]
 
     # ---- the start and the end
 
@@ -169,7 +163,6 @@ class PackDisks:
             self.open = tuple(disk for disk in self.open if disk not in closing)
         for disk in closing:
             self._reclaimers.pop(disk, None)
-            self._importers.pop(disk, None)
             disk.close()
 
     def reclaimer(self, disk: PackDisk) -> Reclaimer:

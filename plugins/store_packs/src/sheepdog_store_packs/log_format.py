@@ -63,7 +63,7 @@ class Header(NamedTuple):
     unknown: bool
     """Some blocks may have no checksum."""
     importing: bool
-    """The checksums of an earlier release are not all imported yet."""
+    """The checksums that are saved elsewhere are not all imported yet."""
     boot: bytes
     """If the log is not flushed, it is valid only during the boot with this id. Otherwise this is empty."""
 

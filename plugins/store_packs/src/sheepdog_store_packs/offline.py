@@ -24,10 +24,11 @@ from sheepdog.api import (
     file_io,
     is_file,
 )
-from sheepdog_store_packs import importing, replay, salvage
+from sheepdog_store_packs import replay, salvage
 from sheepdog_store_packs.changes import Batch
 from sheepdog_store_packs.checksums import UNKNOWN, checksums_of, is_foreign, position_of, side_path
 from sheepdog_store_packs.constants import OFFSET_MASK, block_count
+from sheepdog_store_packs.edges import saved_checksums
 from sheepdog_store_packs.index import FILE, LOG
 from sheepdog_store_packs.inspection import ERRORS, Inspection, connect
 from sheepdog_store_packs.layout import HOLE, LIVE, Layout, Name, Row, layer_runs, serial_of_spare
@@ -127,8 +128,8 @@ class PackedDisk(StoppedDisk):
 
     @cached_property
     def _sums(self) -> sqlite3.Connection | None:
-        """The checksums of release 1.3. It is large, so SQLite gets a copy only if there is a log to apply."""
-        path = os.path.join(self._directory, importing.FILE)
+        """The database of saved checksums. It is large, so SQLite gets a copy only if there is a log to apply."""
+        path = os.path.join(self._directory, saved_checksums.FILE)
         with suppress(OSError, *ERRORS):
             if not is_file(path):
                 return None  # SQLite would create it
@@ -136,16 +137,18 @@ class PackedDisk(StoppedDisk):
                 temporary = tempfile.mkdtemp(prefix="sheepdog-sums-")
                 weakref.finalize(self, shutil.rmtree, temporary, ignore_errors=True)
                 for suffix in ("", LOG):
-                    _copy_readable(path + suffix, os.path.join(temporary, importing.FILE + suffix))
-                path = os.path.join(temporary, importing.FILE)
+                    _copy_readable(path + suffix, os.path.join(temporary, saved_checksums.FILE + suffix))
+                path = os.path.join(temporary, saved_checksums.FILE)
             connection = connect(path, with_log=logged)
             weakref.finalize(self, connection.close)
-            if self._has_checksums or importing.is_current(connection, self._directory):  # the import has checked it
+            if self._has_checksums or saved_checksums.is_current(
+                connection, self._directory
+            ):  # the import has checked it
                 return connection
         return None
 
     def _record(self, serial: int) -> bytes | None:
-        return None if self._sums is None else importing.record_of(self._sums, serial)
+        return None if self._sums is None else saved_checksums.record_of(self._sums, serial)
 
     @staticmethod
     def _rows(found: Inspection, *, doubtful: bool) -> list[Version]:

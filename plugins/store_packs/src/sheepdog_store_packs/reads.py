@@ -56,11 +56,10 @@ class PackedReads(ChecksummedStore, DirectFiles):
 
     @contextmanager
     def _locked(self, name: Name) -> Iterator[Found]:
-        """As ``_find``, with the lock of the family, and with the checksums that an earlier release has saved."""
+        """As ``_find``, with the lock of the family."""
         with self._disks.locked(name) as found:
             if found is None:
                 raise self._missing(name.key)
-            verifying.import_checksums(found.disk, name, found.layout)
             yield found
 
     def exists(self, key: ShardKey) -> bool:
@@ -113,7 +112,7 @@ class PackedReads(ChecksummedStore, DirectFiles):
     def _read(self, key: ShardKey, epoch: int | None, buffer: memoryview, offset: int, *, verify: bool) -> int:
         name = name_of_version(key, epoch)
         disk, layout = self._find(name)
-        count = None if disk.saved is not None else _read_unlocked(disk, name, layout, buffer, offset, True, verify)
+        count = _read_unlocked(disk, name, layout, buffer, offset, True, verify)
         return self._read_locked(key, epoch, buffer, offset, verify).count if count is None else count
 
     def _read_locked(self, key: ShardKey, epoch: int | None, buffer: memoryview, offset: int, verify: bool) -> Verified:

@@ -196,7 +196,7 @@ class Reclaimer:
 
     def _empty_packs(self, work_max: int) -> None:
         work = 0
-        for slot, family, lock in self._emptier.slots() if self._disk.saved is None else ():
+        for slot, family, lock in self._emptier.slots():
             work += FAMILY_WORK + self._pass(family, lock, partial(blocks_in, slot), merges=False)
             if work >= work_max:
                 break
@@ -221,8 +221,6 @@ class Reclaimer:
             members = {name: layout for name, layout in committed.items() if name not in pending} | changed
             if family in disk.frozen or not disk.lost.keys().isdisjoint(members):
                 return 0  # it stays due, and keeps its blocks, until the cluster has restored the lost shards
-            if disk.saved is not None:
-                choose = None  # the checksums of a block may still be imported for its present place
             source = choose and choose(members)
             if source is not None:
                 work = self._block_work * max(min(source.used, BLOCKS_MAX), MOVE_BLOCKS_MIN)

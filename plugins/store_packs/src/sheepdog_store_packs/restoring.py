@@ -1,9 +1,8 @@
 """Opens the files of one disk, restores from its log what a crash has left, and closes them.
 
-While a node uses the disk, the index has a format number that release 1.3 refuses, because that release would ignore
-the log. A clean stop empties the log and restores the number. It also writes the count of commits into an attribute of
-the disk, which release 1.3 erases. If the count does not fit at the next start, another program may have changed blocks
-without their checksums, and the node discards the side files.
+While a node uses the disk, the index has a format number that says so. A clean stop empties the log and restores the
+number. It also writes the count of commits into an attribute of the disk. If the count does not fit at the next start,
+another program may have changed blocks without their checksums, and the node discards the side files.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ from sheepdog.api import (
     is_inaccessible,
     may_exist,
 )
-from sheepdog_store_packs import importing, kept_writes, log_format, replay, salvage
+from sheepdog_store_packs import kept_writes, log_format, replay, salvage
 from sheepdog_store_packs.alarm import Alarm
 from sheepdog_store_packs.blocks import Blocks
 from sheepdog_store_packs.changes import Batch, BlockChange, Kind
 from sheepdog_store_packs.commits import LoggedDisk
 from sheepdog_store_packs.constants import DIRECTORY_MODE, PACKS, block_count
+from sheepdog_store_packs.edges import saved_checksums
 from sheepdog_store_packs.files import PackFiles, Unreadable
-from sheepdog_store_packs.importing import SavedRecords
 from sheepdog_store_packs.index import FILE, Index
 from sheepdog_store_packs.kept_writes import KeptWrites
 from sheepdog_store_packs.layout import Layout, runs_of
@@ -125,8 +124,8 @@ class OpenedDisk(LoggedDisk):
         super().__init__(disk, durable=options.durable)
         self._options = options
         self._boot = b"" if options.durable else boot_id().encode()
-        self.saved: SavedRecords | None = None
-        """The checksums of an earlier release, until they are imported."""
+        self.is_importing = False
+        """The side files may lack checksums that are saved elsewhere (``edges.importing``)."""
         self.unmarked: set[int] = set()
         """As in ``ChecksummedStore``."""
         self.last_writes: dict[int, list[LoggedWrite]] = {}
@@ -247,19 +246,16 @@ class OpenedDisk(LoggedDisk):
         complete = side.covers({pack: one.length for pack, one in packs.items()})
         self._unknown = not complete or (bool(packs) and (header is None or header.unknown))
         self._doubts = self.doubts
-        self._close_saved()
-        if not valid and has_shards:
-            logger.info("%s: taking over the checksums of the former release in the background", self.disk.path)
-            importing.remove_unless_current(self.directory)
         committed = {pack: length for pack, length in self._lengths.items() if may_exist(self.files.path(pack))}
-        if not valid and has_shards:  # from now on, a missing side file is a lost one
-            for pack, length in committed.items():
+        if not valid and has_shards:
+            saved_checksums.remove_unless_current(self.directory)
+            for pack, length in committed.items():  # from now on, a missing side file is a lost one
                 side.reserve(pack, length)
             side.flush()
-        if (header is not None and header.importing and side.covers(committed)) if valid else has_shards:
-            self.saved = SavedRecords(self.directory, self._options.saved_checksums)
-        else:
-            importing.remove_database(self.directory)
+        was_importing = header is not None and header.importing and side.covers(committed)
+        self.is_importing = was_importing if valid else has_shards
+        if not self.is_importing:
+            saved_checksums.remove_database(self.directory)
 
     def _restore_blocks(self, records: Sequence[Record], rows: Batch, *, frees: bool) -> None:
         files, blocks = self.files, self.blocks
@@ -306,8 +302,6 @@ class OpenedDisk(LoggedDisk):
             self._create_log(None if left.damage else left.header)
         self.index.set_format(FORMAT_IN_USE)  # first, or a crash would leave an attribute that voids the side files
         self._set_attribute(IN_USE)
-        if self.saved is not None:  # last, because the start after an earlier crash would not trust the database
-            Reserve(self.directory).use(partial(importing.outdate_database, self.directory))
 
     def _create_log(self, former: Header | None) -> None:
         """:param former: the header of the present log, if that is intact and empty."""
@@ -325,7 +319,7 @@ class OpenedDisk(LoggedDisk):
         return former._replace(
             commits=self._state.commits if self.durable else 0,
             unknown=self.may_lack_checksums,
-            importing=self.saved is not None,
+            importing=self.is_importing,
             boot=self._boot,
         )
 
@@ -395,23 +389,18 @@ class OpenedDisk(LoggedDisk):
 
     def end_import(self) -> None:
         """Makes the imported checksums durable, and removes the saved ones."""
-        if self.saved is not None:
+        if self.is_importing:
             self.files.side.flush()
-            self._close_saved()
+            self.is_importing = False
             try:
-                importing.remove_database(self.directory)
+                saved_checksums.remove_database(self.directory)
             except OSError as error:
-                raise self.disk.trouble(error, f"removing {importing.FILE}") from error
-
-    def _close_saved(self) -> None:
-        saved, self.saved = self.saved, None
-        if saved is not None:
-            saved.close()
+                raise self.disk.trouble(error, f"removing {saved_checksums.FILE}") from error
 
     # ---- the end
 
     def finish(self) -> None:
-        """Empties the log at a clean stop, after which release 1.3 can use the disk too."""
+        """Empties the log at a clean stop."""
         with self.without_commits():
             self.index.check_files()  # the open connections may have the last copy of a deleted index
         with self._appending:
@@ -432,5 +421,3 @@ class OpenedDisk(LoggedDisk):
             self.files.close()
             self.index.close()
             self.log.close()
-            if self.saved is not None:
-                self.saved.close()

@@ -4,7 +4,7 @@ Before a commit flushes a pack, it writes its own number into the stamp as the p
 version in the index. After the commit, the store writes the number of completed commits into the stamp of the newest
 pack. Neither write needs a flush of its own.
 
-A new pack has its stamp in its first block. A pack from release 1.2 has a slot there, and gets its stamp at its end.
+A new pack has its stamp in its first block. A pack that has a slot there, as the oldest do, gets its stamp at its end.
 """
 
 from __future__ import annotations

@@ -37,6 +37,7 @@ from sheepdog_store_packs.batches import PackedBatches
 from sheepdog_store_packs.building import Content
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.disks import PackDisks
+from sheepdog_store_packs.edges.importing import import_all
 from sheepdog_store_packs.exchanges import Exchanges
 from sheepdog_store_packs.incoming import IncomingShard, Pieces
 from sheepdog_store_packs.integrity import PackIntegrity
@@ -62,6 +63,9 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
         with self._disks.opening():
             self._integrity = PackIntegrity(self._disks)
             self._unmarked = {oid for disk in self._disks.open for oid in disk.unmarked}
+            for disk in self._disks.open:
+                if disk.is_importing and options.saved_checksums is not None:
+                    self.integrity.repairing(partial(import_all, disk, options.saved_checksums))
             self.integrity.repairing(self._disks.drop_doubles)
             self._exchanges = self.integrity.repairing(partial(Exchanges, self._disks))
             for disk in self._disks.open:
@@ -186,7 +190,7 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
 
     def try_share(self, key: ShardKey, source: ShardKey, size_bytes: int | None = None) -> bool:
         disk, number = self._disks.ready_home(key[0]), lock_number(key[0])
-        if disk is None or number != lock_number(source[0]) or not disk.lacks(key[0]) or disk.saved is not None:
+        if disk is None or number != lock_number(source[0]) or not disk.lacks(key[0]):
             return False
         if not disk.lock_of(number).acquire(blocking=False):
             return False
@@ -329,10 +333,6 @@ class PackedStore(PackedBatches, PackedListings, DiskPlacement):
     def forget_checksums(self) -> None:
         for disk in self._disks.open:
             self.integrity.repairing(disk.forget_checksums)
-
-    @property
-    def imports_checksums(self) -> bool:
-        return any(disk.saved is not None for disk in self._disks.open)
 
     def remove(self, key: ShardKey) -> None:
         if not self._disks.remove(Name(*key)):
