@@ -3,12 +3,11 @@
    The published algorithm for long inputs, for a single length: a block is 64 stripes of 64 bytes. Eight numbers take up
    each stripe: what it has in their place times a part of the key, and what it has in their neighbour's. After every 16
    stripes they are scrambled, at the end merged. sum_blocks.h has the loop, compiled for registers of SSE2, which every
-   x86-64 has, and for those of AVX2, which hold twice as much. */
+   x86-64 has, and for those of AVX2, which hold twice as much. On other processors the compiler chooses them. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
-#include <immintrin.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -69,19 +68,33 @@ static uint32_t merged(const uint64_t numbers[8])
     return (uint32_t)(sum ^ sum >> 32);
 }
 
+#if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+#error "the checksums need a little-endian processor"
+#elif !defined(__x86_64__) || defined(PORTABLE)
+#define SUM_BLOCKS sum_blocks
+#define TARGET
+#define VECTOR_BYTES 16
+#define LOW_PRODUCT(one, other) (((one) & UINT32_MAX) * ((other) & UINT32_MAX))
+#define SWAPPED(vector) ((Vector){(vector)[1], (vector)[0]})
+#include "sum_blocks.h"
+#else
+#include <immintrin.h>
+#define sum_blocks (__builtin_cpu_supports("avx2") ? sum_blocks_avx2 : sum_blocks_sse2)
+
 #define SUM_BLOCKS sum_blocks_sse2
-#define TARGET "sse2"
+#define TARGET target("sse2")
 #define VECTOR_BYTES 16
 #define LOW_PRODUCT(one, other) (Vector)_mm_mul_epu32((__m128i)(one), (__m128i)(other))
 #define SWAPPED(vector) (Vector)_mm_shuffle_epi32((__m128i)(vector), 0x4e)
 #include "sum_blocks.h"
 
 #define SUM_BLOCKS sum_blocks_avx2
-#define TARGET "avx2"
+#define TARGET target("avx2")
 #define VECTOR_BYTES 32
 #define LOW_PRODUCT(one, other) (Vector)_mm256_mul_epu32((__m256i)(one), (__m256i)(other))
 #define SWAPPED(vector) (Vector)_mm256_shuffle_epi32((__m256i)(vector), 0x4e)
 #include "sum_blocks.h"
+#endif
 
 static PyObject *sums_of(PyObject *module, PyObject *blocks)
 {
@@ -94,7 +107,7 @@ static PyObject *sums_of(PyObject *module, PyObject *blocks)
     if (result != NULL) {
         uint32_t *sums = (uint32_t *)PyBytes_AsString(result);
         PyThreadState *state = count >= MANY_BLOCKS ? PyEval_SaveThread() : NULL;
-        (__builtin_cpu_supports("avx2") ? sum_blocks_avx2 : sum_blocks_sse2)(view.buf, count, sums);
+        sum_blocks(view.buf, count, sums);
         if (state != NULL)
             PyEval_RestoreThread(state);
     }

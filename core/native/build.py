@@ -23,28 +23,23 @@ EXTENSIONS = {
     "src/sheepdog/daemon/runtime/_ring.abi3.so": ("ring.c", "open_file.h"),
     "src/sheepdog/toolkit/_stripes.abi3.so": ("stripes.c",),
 }
-X86_ONLY = "block_sums.c"
+ADVICE = "Sheepdog needs Linux, a C compiler and Python's headers; on Debian: apt-get install gcc python3-dev"
 NATIVE = Path(__file__).resolve().parent
 
 
-def wanted() -> dict[str, list[Path]]:
-    """The extensions for this kind of machine, and their sources."""
-    platform = sysconfig.get_platform()
-    return {
-        name: [NATIVE / source for source in sources]
-        for name, sources in EXTENSIONS.items()
-        if platform.startswith("linux") and (platform.endswith("x86_64") or X86_ONLY not in sources)
-    }
-
-
 def compile_extensions(root: Path, flags: Sequence[str] = ()) -> list[str]:
-    """The extensions that are below ``root`` now, no older than their sources. Each failure is reported on stderr."""
-    return [name for name, sources in wanted().items() if _compile(root / name, sources, flags)]
+    """The extensions, which are below ``root`` now, no older than their sources.
+
+    :raises SystemExit: one was not compiled. The message says why, and what to install.
+    """
+    for name, sources in EXTENSIONS.items():
+        _compile(root / name, [NATIVE / source for source in sources], flags)
+    return list(EXTENSIONS)
 
 
-def _compile(extension: Path, sources: list[Path], flags: Sequence[str]) -> bool:
+def _compile(extension: Path, sources: list[Path], flags: Sequence[str]) -> None:
     if extension.exists() and all(extension.stat().st_mtime > source.stat().st_mtime for source in sources):
-        return True
+        return
     compiler = shlex.split(os.environ.get("CC") or "cc")
     made = extension.with_suffix(f".{os.getpid()}")  # running processes may have the old file mapped
     command = [*compiler, "-O3", "-Wall", "-Wextra", "-shared", "-fPIC", "-isystem", sysconfig.get_path("include")]
@@ -53,16 +48,15 @@ def _compile(extension: Path, sources: list[Path], flags: Sequence[str]) -> bool
         status = subprocess.run([*command, *flags, "-o", str(made), str(sources[0])], check=False).returncode
         if status == 0:
             made.replace(extension)
-            return True
+            return
         reason = f"{compiler[0]} exited with {status}"
     except OSError as error:
         reason = f"{error.filename}: {error.strerror}"
-    sys.stderr.write(f"warning: {sources[0].name} was not compiled ({reason}); slower Python code takes its place\n")
     for left in (made, extension):  # the latter is of older sources
         with suppress(OSError):
             left.unlink()
-    return False
+    raise SystemExit(f"{sources[0].name} was not compiled ({reason}). {ADVICE}")
 
 
 if __name__ == "__main__":
-    sys.exit(compile_extensions(Path(sys.argv[1]), ["-Werror", *sys.argv[2:]]) != list(wanted()))
+    compile_extensions(Path(sys.argv[1]), ["-Werror", *sys.argv[2:]])

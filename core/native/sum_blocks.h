@@ -5,7 +5,7 @@
 
 #define VECTORS (STRIPE_BYTES / VECTOR_BYTES)
 
-__attribute__((target(TARGET))) static void SUM_BLOCKS(const uint8_t *stripe, Py_ssize_t count, uint32_t *sums)
+__attribute__((TARGET)) static void SUM_BLOCKS(const uint8_t *stripe, Py_ssize_t count, uint32_t *sums)
 {
     typedef uint64_t Vector __attribute__((vector_size(VECTOR_BYTES), aligned(1), may_alias));
     const Vector prime = (Vector){0} + PRIME32_1;

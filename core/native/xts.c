@@ -1,4 +1,4 @@
-/* AES-XTS of a whole request in one call (encryption/sectors.py has the rules, and the same loop in Python).
+/* AES-XTS of a whole request in one call (encryption/sectors.py has the rules).
 
    Each sector has a tweak of its own, and the library 'cryptography' needs a new cipher object for each tweak, which
    costs five times as much as encrypting the sector. OpenSSL can change the tweak of a context. This file contains no

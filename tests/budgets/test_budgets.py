@@ -5,12 +5,11 @@ import os
 import shutil
 import tempfile
 from collections import Counter
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
+from sheepdog.daemon.runtime import _ring
 from sheepdog.daemon.storage.small_writes import ROOM_BYTES
 from sheepdog.testing.processes.server import missing_service
 from sheepdog.toolkit import linux
@@ -23,7 +22,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 REPLICAS, ERASURE_CODE, DATA_DISK = "3 replicas", "code 2:1", "data disk"
 LAYOUTS = [REPLICAS, ERASURE_CODE, DATA_DISK]
 OTHER_FILE_SYSTEM = "/dev/shm"  # the only one that needs no root
-EXTENSIONS = ("toolkit._block_sums", "toolkit._open_files", "toolkit._stripes", "daemon.runtime._ring")
 OVERWRITE = ("overwrite 4 KiB", "cached")
 
 # A regression of ``Probe.plant``, the measure that must notice it, and what the message must name.
@@ -38,13 +36,11 @@ REGRESSIONS = {
 
 
 def require_usual_paths(directory):
-    """A node takes other paths without its C extensions, or on a file system that lacks one of these features."""
+    """A node takes other paths without io_uring, or on a file system that lacks one of these features."""
     if shutil.which("strace") is None:
         missing_service("strace is not installed")
-    if not all(find_spec(f"sheepdog.{name}") for name in EXTENSIONS):
-        pytest.skip("the budgets are those of x86-64 with the C extensions")
     try:
-        import_module("sheepdog.daemon.runtime._ring").create(1)
+        _ring.create(1)
     except OSError as error:
         pytest.skip(f"the budgets are those of a system with io_uring: {error}")
     (path := directory / "features").write_bytes(bytes(4096))

@@ -79,7 +79,7 @@ def check_contents(host: Host) -> None:
     assert {words[-1] for words in plugins} == {"ok"}
     assert {words[1] for words in plugins} >= {"raft", "etcd", "ec", "tls", "nbd", "nvme", "rest", "web", "backup"}
     assert {words[1] for words in plugins} >= {"vdi.map", "vdi.mirror"}
-    host.run("/usr/lib/sheepdog/bin/python -c 'from sheepdog.daemon.storage.block_sums import IN_C; assert IN_C'")
+    host.run("/usr/lib/sheepdog/bin/python -c 'import sheepdog.toolkit.block_sums, sheepdog.encryption._xts'")
     assert int(host.run(f'/usr/lib/sheepdog/bin/python -c "{AUTHORITIES}"')) > 50  # those of the host
     assert host.run("/usr/lib/sheepdog/bin/python -c 'import site; print(site.ENABLE_USER_SITE)'") == "False"
     assert host.run("zcat /usr/share/man/man8/{dog,sheep}.8.gz | grep -c '^.TH'") == "2"

@@ -62,11 +62,11 @@ def test_no_format_with_a_length():
 
 
 def test_failure_is_reported(tmp_path):
-    """A compile that fails names the source and the reason."""
+    """A compile that fails names the source, the reason, and what to install."""
     done = build(tmp_path, CC="false")
 
     assert done.returncode == 1
-    assert "stripes.c was not compiled (false exited with 1)" in done.stderr
+    assert "block_sums.c was not compiled (false exited with 1)" in done.stderr and "install gcc" in done.stderr
 
 
 @pytest.mark.soak

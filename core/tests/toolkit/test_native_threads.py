@@ -1,9 +1,10 @@
-"""The C extensions give the results of the Python code while several threads share their arguments.
+"""The C extensions give the right results while several threads share their arguments.
 
 These calls release the interpreter's lock. The environment ``sanitizers`` also runs them under ThreadSanitizer.
 """
 
 import os
+from array import array
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,9 +13,7 @@ from hypothesis import strategies as st
 
 from sheepdog.encryption import sectors
 from sheepdog.toolkit import block_sums, stripes
-from sheepdog.toolkit.filestore.open_files import IN_C, native, new_ticket
-
-pytestmark = pytest.mark.skipif(not IN_C, reason="core was installed without a C compiler")
+from sheepdog.toolkit.filestore.open_files import native, new_ticket
 
 THREADS, BLOCK = 4, 4096
 DATA = os.urandom(1 << 20)
@@ -50,15 +49,14 @@ def test_transfers(tmp_path):
 
 def test_checksums():
     """All threads read the same blocks."""
-    wanted = block_sums.sums_by_xxhash(memoryview(DATA)).tobytes()
+    wanted = array("I", (block_sums.sum_of(DATA[at : at + BLOCK]) for at in range(0, len(DATA), BLOCK))).tobytes()
 
     assert set(together(lambda _: block_sums.packed_sums_of(DATA))) == {wanted}
 
 
 def test_stripes():
     """All threads read the same stripes."""
-    wanted = memoryview(bytearray(len(DATA)))
-    stripes._gather_by_interpreter(wanted, DATA, 2, BLOCK, len(DATA) // 2)
+    wanted = b"".join(DATA[at : at + BLOCK] for first in (0, BLOCK) for at in range(first, len(DATA), 2 * BLOCK))
 
     def work(_):
         stripes.gather_strips(target := memoryview(bytearray(len(DATA))), DATA, 2, BLOCK, len(DATA) // 2)
@@ -67,12 +65,10 @@ def test_stripes():
     assert all(together(work))
 
 
-def test_encryption(monkeypatch):
+def test_encryption():
     """All threads use the same key."""
-    pytest.importorskip("cryptography")
     cipher = sectors.SectorCipher(bytes(range(64)), BLOCK)
     found = set(together(lambda _: bytes(cipher.encrypt(BLOCK, DATA))))
-    monkeypatch.setattr(sectors, "_in_c", None)
 
     assert found == {bytes(cipher.encrypt(BLOCK, DATA))}
 

@@ -1,27 +1,15 @@
-"""Stripes are split into shards and reassembled, both by the C extension and by the interpreter."""
+"""Stripes are split into shards and reassembled."""
 
 import random
-import subprocess
 import sys
 
 import pytest
 
 from sheepdog.api import gather_strips, new_strips, scatter_strip
-from sheepdog.toolkit import huge_pages, stripes
-from sheepdog.toolkit.filestore import open_files as filestore_open
+from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import splicing
 
-WAYS = [gather_strips, stripes._gather_by_interpreter]
-WAYS_BACK = [scatter_strip, stripes._scatter_by_interpreter]
 SHAPES = [(2, 256), (4, 128), (8, 64), (16, 32), (3, 5), (1, 1000)]
-WITHOUT_EXTENSION = """
-import sys
-sys.modules["sheepdog.toolkit._stripes"] = None
-from sheepdog.api import gather_strips
-target = memoryview(bytearray(8))
-gather_strips(target, b"aabbAABB", 2, 2, 4)
-assert target == b"aaAAbbBB"
-"""
 
 
 def rows_of(data, strips, width):
@@ -29,32 +17,20 @@ def rows_of(data, strips, width):
     return [b"".join(data[at + k * width : at + (k + 1) * width] for at in starts) for k in range(strips)]
 
 
-def test_extension_is_used():
-    """Wherever the others could be compiled."""
-    assert (stripes._gather is not stripes._gather_by_interpreter) == filestore_open.IN_C
-
-
-def test_without_extension():
-    """Stripes are split into shards even without the C extension."""
-    subprocess.run([sys.executable, "-c", WITHOUT_EXTENSION], check=True, timeout=60)
-
-
-@pytest.mark.parametrize("gather", WAYS)
 @pytest.mark.parametrize(("strips", "width"), SHAPES)
 @pytest.mark.parametrize("count", [0, 1, 3, 5, 1027])
 @pytest.mark.parametrize("gap", [0, 7])
-def test_gathered(gather, strips, width, count, gap):
+def test_gathered(strips, width, count, gap):
     """Each shard has its units in order, and the bytes around the shards are untouched."""
     data = random.Random(count).randbytes(count * strips * width)
     expected = b"." + (b"." * gap).join(rows_of(data, strips, width)) + b"."
     memory = memoryview(bytearray(b"." * len(expected)))
 
-    gather(memory[1:-1], data, strips, width, count * width + gap)
+    gather_strips(memory[1:-1], data, strips, width, count * width + gap)
 
     assert memory == expected
 
 
-@pytest.mark.parametrize("gather", WAYS)
 @pytest.mark.parametrize(
     ("room", "length", "strips", "width", "distance"),
     [
@@ -70,17 +46,17 @@ def test_gathered(gather, strips, width, count, gap):
         (16, 16, 4, 4, sys.maxsize),
     ],
 )
-def test_what_does_not_fit(gather, room, length, strips, width, distance):
+def test_what_does_not_fit(room, length, strips, width, distance):
     """A plugin's mistake is an error, and writes nowhere."""
     memory = memoryview(bytearray(64))
 
     with pytest.raises(ValueError, match="whole stripes are needed"):
-        gather(memory[24 : 24 + room], b"x" * length, strips, width, distance)
+        gather_strips(memory[24 : 24 + room], b"x" * length, strips, width, distance)
 
     assert not any(memory)
 
 
-@pytest.mark.parametrize("way", WAYS + WAYS_BACK)
+@pytest.mark.parametrize("way", [gather_strips, scatter_strip])
 def test_read_only_target(way):
     """Bytes stay what they are."""
     target = memoryview(bytes(4))
@@ -91,31 +67,29 @@ def test_read_only_target(way):
     assert not any(target)
 
 
-@pytest.mark.parametrize("scatter", WAYS_BACK)
 @pytest.mark.parametrize(("strips", "width"), SHAPES)
 @pytest.mark.parametrize("count", [0, 1, 1027])
-def test_scattered(scatter, strips, width, count):
+def test_scattered(strips, width, count):
     """All rows give the stripes back, and nothing around them is touched."""
     data = random.Random(count).randbytes(count * strips * width)
     memory = memoryview(bytearray(len(data) + 2))
 
     for index, row in enumerate(rows_of(data, strips, width)):
-        scatter(memory[1:-1], row, index, strips, width)
+        scatter_strip(memory[1:-1], row, index, strips, width)
 
     assert memory == b"\0" + data + b"\0"
 
 
-@pytest.mark.parametrize("scatter", WAYS_BACK)
 @pytest.mark.parametrize(
     ("room", "length", "index", "width"),
     [(15, 8, 0, 4), (17, 8, 0, 4), (18, 9, 0, 4), (16, 12, 0, 4), (16, 8, 2, 4), (16, 8, -1, 4), (16, 8, 0, 0)],
 )
-def test_strip_that_does_not_fit(scatter, room, length, index, width):
+def test_strip_that_does_not_fit(room, length, index, width):
     """Nothing is written beside the target, or in it."""
     memory = memoryview(bytearray(64))
 
     with pytest.raises(ValueError, match="whole stripes are needed"):
-        scatter(memory[24 : 24 + room], b"x" * length, index, 2, width)
+        scatter_strip(memory[24 : 24 + room], b"x" * length, index, 2, width)
 
     assert not any(memory)
 

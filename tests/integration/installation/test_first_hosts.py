@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from bare_hosts import Hosts
 from installing import Installation, copy_checkout
+from tests.support.virtual_machine import VirtualMachine
 
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
-from sheepdog.testing.processes.virtual_machine import VirtualMachine
 
 pytestmark = [pytest.mark.processes, pytest.mark.installs, pytest.mark.timeout(600)]
 

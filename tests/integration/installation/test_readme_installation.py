@@ -22,8 +22,8 @@ import loop_disk
 import pytest
 from installing import CHECKOUT, ENVIRONMENT, Installation, copy_checkout, run
 from message_servers import web_server
+from tests.support.nvme_host import HOST_NQN, NvmeHost
 
-from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service

@@ -18,7 +18,6 @@ import threading
 import time
 import zlib
 from functools import cache
-from importlib.util import find_spec
 
 import anyio
 import anyio._backends._asyncio
@@ -26,6 +25,7 @@ import anyio.to_thread
 import pysyncobj.node
 import pysyncobj.transport
 
+from sheepdog.daemon.runtime import _ring
 from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.filestore import open_files
 
@@ -109,12 +109,8 @@ def _replacements(seed):
         anyio: {"run": polling.run},
         anyio.to_thread: {"run_sync": threads.run_sync},
     }  # fmt: skip
-    if open_files.IN_C:
-        calls[open_files.native] = {function.__name__: function for function in native.OPEN_FILES}
-    if find_spec("sheepdog.daemon.runtime._ring") is not None:
-        from sheepdog.daemon.runtime import _ring
-
-        calls[_ring] = {function.__name__: function for function in native.RING}
+    calls[open_files.native] = {function.__name__: function for function in native.OPEN_FILES}
+    calls[_ring] = {function.__name__: function for function in native.RING}
     yield from ((owner, name, new) for owner, names in calls.items() for name, new in names.items())
 
 

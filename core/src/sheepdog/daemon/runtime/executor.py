@@ -81,7 +81,7 @@ class ThreadExecutor:
             self._wake = lambda: loop.call_soon_threadsafe(self._deliver, context=context)
             try:
                 self.ring = Ring(loop, self._note_if_drained)
-            except (ImportError, OSError) as error:
+            except OSError as error:
                 logger.debug("no io_uring (%s): worker threads wait for all transfers", error)
         return self
 

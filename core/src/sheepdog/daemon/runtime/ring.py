@@ -21,6 +21,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
+from sheepdog.daemon.runtime import _ring
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.toolkit.filestore.open_files import Ticket
@@ -52,11 +53,8 @@ class Ring:
     def __init__(self, loop: asyncio.AbstractEventLoop, idle: Callable[[], None]) -> None:
         """
         :param idle: called whenever the last transfer in flight has ended.
-        :raises ImportError: the C extension is missing.
         :raises OSError: the kernel has no io_uring, or does not permit it.
         """
-        from sheepdog.daemon.runtime import _ring
-
         self._start_reads, self._reap, self._stop = _ring.start_reads, _ring.reap, _ring.stop
         self._ring, self._fd = _ring.create(ENTRIES * PARTS_MAX)
         self._loop, self._idle = loop, idle

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 
 from sheepdog.contracts.store import Buffer
 from sheepdog.toolkit.block_sums import BLOCK_BYTES as BLOCK_BYTES
-from sheepdog.toolkit.block_sums import IN_C as IN_C
 from sheepdog.toolkit.block_sums import INSIDE as INSIDE
 from sheepdog.toolkit.block_sums import MANY as MANY
 from sheepdog.toolkit.block_sums import MASK as MASK

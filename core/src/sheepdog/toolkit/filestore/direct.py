@@ -9,6 +9,8 @@ from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore.open_files import Handle, Ticket, native
 from sheepdog.toolkit.net.file_ranges import FileRange
 
+Located = tuple[tuple[tuple[Ticket, bytearray, int], ...], bytearray, bytearray]
+
 file_io = io
 """The module with the file primitives of ``FileStore``: whole reads and writes, holes, direct I/O. Provisional."""
 native_io = native
@@ -33,10 +35,8 @@ class DirectFiles(ObjectStore):
         """For a shard without a file of its own: an open file, and the offset of this range in it. Never waits."""
         return None
 
-    def locate(
-        self, key: ShardKey, offset: int, length: int
-    ) -> tuple[tuple[tuple[Ticket, bytearray, int], ...], bytearray, bytearray] | None:
-        """Prepares a small read of a ``ChecksummedStore`` that core makes itself (since API 1.5). Never waits.
+    def locate(self, key: ShardKey, offset: int, length: int) -> Located | None:
+        """Prepares a small read of a ``ChecksummedStore`` that core makes itself. Never waits.
 
         Returns one or two reads (an open file, a buffer and an offset), and the buffers that then have the data and
         its checksums, as the bytes of an ``array("I")``. The range must be whole blocks, or the result is ``None``.

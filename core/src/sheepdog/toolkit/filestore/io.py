@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from sheepdog import file_reads
 from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.file_access import is_full
-from sheepdog.toolkit.filestore.open_files import IN_C, native
+from sheepdog.toolkit.filestore.open_files import native
 
 BLOCK_BYTES = 4096
 SECTOR_BYTES = 512  # unit of st_blocks, and what O_DIRECT needs of offset and length
@@ -117,7 +117,7 @@ def write_all(fd: int, data: memoryview, offset: int) -> None:
     Linux makes the units of its page cache (folios) as large as the write, and ext4 visits all blocks of a folio for
     each later write to it. A 4 KiB write thus costs three times as much in a file that was written in one piece.
     """
-    if IN_C and len(data) > FOLIO_BYTES_MAX:
+    if len(data) > FOLIO_BYTES_MAX:
         written = native.write_pieces(fd, data, offset, FOLIO_BYTES_MAX)  # the loop below retries the rest
         data, offset = data[written:], offset + written
     while data:

@@ -1,8 +1,7 @@
 """Files that stay open between requests, because opening and closing is a sixth of the cost of a small request.
 
 Each transfer first checks that the path still leads to the open file (``native/open_files.c``), so a replaced file or a
-moved disk needs no invalidation. The class ``Ticket`` is an open file with the identity for that check. Without the C
-extension, no handle refers to a file.
+moved disk needs no invalidation. The class ``Ticket`` is an open file with the identity for that check.
 """
 
 from __future__ import annotations
@@ -11,14 +10,10 @@ import os
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-__all__ = ["CLOSED", "IN_C", "Handle", "OpenFiles", "PathCache", "native", "new_path_cache", "new_ticket"]
+import sheepdog.toolkit._open_files as native
 
-try:
-    import sheepdog.toolkit._open_files as native
-except ImportError:  # there was no compiler, or the sources were copied from another kind of machine
-    native = None  # type: ignore[assignment]  # used only with the file of a handle, and none has one then
+__all__ = ["CLOSED", "Handle", "OpenFiles", "PathCache", "native", "new_path_cache", "new_ticket"]
 
-IN_C: Final = native is not None
 SMALL_READ_BYTES_MAX: Final = 128 << 10  # after a read of up to this size, the file stays open
 PATH_CACHE_BYTES: Final = 384  # has space for a directory's path; with a longer one, each file is checked separately
 
@@ -45,7 +40,7 @@ class Ticket(bytearray):
 
 def new_ticket(path: str, fd: int, *, transfers: bool = True) -> Ticket:
     """Takes over ``fd``. The ticket is empty, and so false, unless ``native`` can make transfers with it."""
-    identity = native.identify(fd) if IN_C and transfers else None
+    identity = native.identify(fd) if transfers else None
     ticket = Ticket(b"" if identity is None else identity + os.fsencode(path))
     ticket.fd = fd
     return ticket

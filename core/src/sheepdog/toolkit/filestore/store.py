@@ -45,7 +45,7 @@ from sheepdog.toolkit.filestore.disk import (
 from sheepdog.toolkit.filestore.disk_set import DiskSet
 from sheepdog.toolkit.filestore.incoming import IncomingFile, new_file
 from sheepdog.toolkit.filestore.names import Renamed, Unflushed
-from sheepdog.toolkit.filestore.open_files import CLOSED, IN_C, SMALL_READ_BYTES_MAX, Handle, OpenFiles
+from sheepdog.toolkit.filestore.open_files import CLOSED, SMALL_READ_BYTES_MAX, Handle, OpenFiles
 from sheepdog.toolkit.filestore.spares import Spares
 from sheepdog.toolkit.filestore.written import Written
 from sheepdog.toolkit.net.file_ranges import FileRange, cached_range
@@ -81,7 +81,7 @@ class FileStore(DirectFiles):
         self._names = threading.RLock()
         self._written = Written(lambda: self._paths.disks)
         self._reading = OpenFiles()
-        self._reading_max = self._written.files_max // 2 if IN_C else 0
+        self._reading_max = self._written.files_max // 2
         self._renamed = Unflushed(self._written.flush_directory)
         self._spares = Spares()
         disks = self._paths.disks

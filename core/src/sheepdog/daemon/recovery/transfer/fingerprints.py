@@ -8,21 +8,14 @@ other shards by the same arithmetic as its data, and no data has to be read acro
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
+from sheepdog.toolkit._stripes import remainders
 from sheepdog.toolkit.held import held, size_of
 
 FINGERPRINT_BYTES: Final = 16
-
-_remainders: Callable[[Buffer, bytes, int], bytes] | None
-try:
-    from sheepdog.toolkit._stripes import remainders as _remainders
-except ImportError:  # Python would take longer than the transfer of the whole shard
-    _remainders = None
-AVAILABLE: Final = _remainders is not None
 
 
 def length_for(size_bytes: int) -> int:
@@ -48,9 +41,8 @@ class Fingerprinter(NamedTuple):
 
     def of(self, blocks: Buffer) -> bytes:
         """One fingerprint for each block. That of zeros is zero."""
-        assert _remainders is not None, "the caller checks AVAILABLE"
         seed = self.oid.to_bytes(8, "little") + self.ctime.to_bytes(8, "little")
-        return _remainders(blocks, hashlib.blake2b(seed, digest_size=FINGERPRINT_BYTES).digest(), self.field & 0xFF)
+        return remainders(blocks, hashlib.blake2b(seed, digest_size=FINGERPRINT_BYTES).digest(), self.field & 0xFF)
 
     def of_shard(self, store: ObjectStore, key: ShardKey, epoch: int | None) -> bytes:
         """The fingerprints of the whole blocks of the live shard, or of a stale version. Reads the disk."""
