@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from sheepdog.toolkit.directories import sync_directory
+from sheepdog.toolkit.directories import replacing, sync_directory
 
 VARIABLE = "LIBMOUNT_FSTAB"
 _ESCAPED = str.maketrans({" ": "\\040", "\\": "\\134"})
@@ -74,16 +74,11 @@ def _replace(real: str, content: bytes) -> bool:
     if status.st_nlink > 1:
         return False
     try:
-        with open(new, "wb") as file:
+        with replacing(real, 0o600, temporary=new) as file:
             shutil.copystat(real, new)
             os.fchown(file.fileno(), status.st_uid, status.st_gid)
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(new, real)
     except OSError as error:
-        with suppress(OSError):
-            os.unlink(new)
         if error.errno in (errno.EBUSY, errno.EROFS):
             return False
         raise

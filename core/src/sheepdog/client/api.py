@@ -1,7 +1,7 @@
 """The records and helpers of core that a plugin needs when it is built on the client library.
 
 Such a plugin may import ``sheepdog.client`` and ``sheepdog.errors`` beside ``sheepdog.api``. The names here follow the
-version of the plugin API, and exist since 1.3.
+version of the plugin API.
 """
 
 from sheepdog.model.backup import difference
@@ -10,7 +10,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.protection import LastGood, format_age
 from sheepdog.model.settings import CACHE, DETAILS, IDENTITY, INCOMPLETE, LABELS, LIMIT, MIRRORED, Change
 from sheepdog.toolkit.net.socket_paths import within_reach
-from sheepdog.toolkit.textfiles import write_text
+from sheepdog.toolkit.textfiles import decode_text, write_text
 from sheepdog.toolkit.volume_info import decode_name, encode_name
 from sheepdog.wire.results import Result
 
@@ -27,6 +27,7 @@ __all__ = [
     "LastGood",
     "Result",
     "decode_name",
+    "decode_text",
     "difference",
     "encode_name",
     "format_age",

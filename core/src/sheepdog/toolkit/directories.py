@@ -1,4 +1,4 @@
-"""The names in a directory: looking them up, making them durable, and exchanging two of them atomically.
+"""The names in a directory: looking them up, making them durable, and replacing or exchanging them atomically.
 
 ``os.path.exists``, ``glob`` and their relatives answer "no" after any error, so a failing disk looks like an empty one.
 The functions here raise the error instead.
@@ -13,6 +13,8 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import BinaryIO
 
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENODEV})
 _MISSING = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
@@ -124,13 +126,33 @@ def remove_path(path: str | os.PathLike[str]) -> None:
         shutil.rmtree(path)
 
 
-def replace_file(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
-    """As ``os.rename``, also if a directory has taken the place of the target."""
+@contextmanager
+def replacing(path: str, mode: int, *, temporary: str = "", flush: bool = True) -> Iterator[BinaryIO]:
+    """Yields a new file, which atomically takes the place of ``path`` after the block, even that of a directory.
+
+    The caller flushes the directory, if the new name has to survive a power loss.
+
+    :param temporary: its name until then, in place of ``path`` with ``.tmp``. Any file with that name is removed.
+    :param flush: the content is durable before the file gets its name.
+    :raises OSError: ``path`` is as before.
+    """
+    temporary = temporary or f"{path}.tmp"
     try:
-        os.rename(source, target)
-    except IsADirectoryError:
-        remove_path(target)
-        os.rename(source, target)
+        remove_path(temporary)
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            yield file
+            if flush:
+                file.flush()
+                os.fsync(file.fileno())
+        try:
+            os.rename(temporary, path)
+        except IsADirectoryError:
+            remove_path(path)
+            os.rename(temporary, path)
+    except BaseException:
+        with suppress(OSError):
+            os.unlink(temporary)
+        raise
 
 
 def open_or_replace(path: str | os.PathLike[str], flags: int, mode: int) -> int:

@@ -32,7 +32,7 @@ from sheepdog.toolkit.directories import (
     is_directory,
     path_exists,
     remove_path,
-    replace_file,
+    replacing,
     sync_directory,
 )
 from sheepdog.toolkit.file_access import is_inaccessible
@@ -206,22 +206,15 @@ def write_state_file(
     temporary = f"{path}.{next(_numbers)}{TEMPORARY}"  # two threads may write the same file
     if (name in PARSERS or name.startswith("epoch/")) and keeps_copies(base):
         seal = _seal(_last_serial(base, name) + 1, data)
-    try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
-            file.write(data)
-            file.flush()
-            if seal:
-                with suppress(OSError):
-                    os.setxattr(file.fileno(), ATTRIBUTE, seal)
-            os.fsync(file.fileno())
-            if follows is not None:
-                follows(os.fstat(file.fileno()))
-        replace_file(temporary, path)
-        sync_directory(os.path.dirname(path))
-    except OSError:
-        with suppress(OSError):
-            os.unlink(temporary)
-        raise
+    with replacing(path, FILE_MODE, temporary=temporary) as file:
+        file.write(data)
+        file.flush()
+        if seal:
+            with suppress(OSError):
+                os.setxattr(file.fileno(), ATTRIBUTE, seal)
+        if follows is not None:
+            follows(os.fstat(file.fileno()))
+    sync_directory(os.path.dirname(path))
     if seal:
         write_copy(base, name, seal + data)
 
@@ -229,15 +222,12 @@ def write_state_file(
 def write_copy(base: str, name: str, sealed: bytes) -> None:
     """Replaces the copy, without a flush. If that fails, it removes the copy."""
     path = _copy_path(base, name)
-    temporary = f"{path}.{next(_numbers)}{TEMPORARY}"
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE), "wb") as file:
+        with replacing(path, FILE_MODE, temporary=f"{path}.{next(_numbers)}{TEMPORARY}", flush=False) as file:
             file.write(sealed)
-        replace_file(temporary, path)
     except OSError:
-        for doomed in (temporary, path):  # an outdated copy is worse than none
-            with suppress(OSError):
-                remove_path(doomed)
+        with suppress(OSError):
+            remove_path(path)  # an outdated copy is worse than none
 
 
 def remove_copy(base: str, name: str) -> None:

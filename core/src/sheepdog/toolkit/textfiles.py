@@ -6,13 +6,13 @@ any system.
 
 from __future__ import annotations
 
-import codecs
 import io
+import json
 import os
 from contextlib import suppress
 
 from sheepdog.errors import ConfigError
-from sheepdog.toolkit.directories import replace_file
+from sheepdog.toolkit.directories import replacing
 
 
 def read_text(path: str) -> str:
@@ -29,14 +29,12 @@ def read_text(path: str) -> str:
 
 
 def decode_text(data: bytes) -> str:
-    """As ``read_text``, for the content of a file or a pipe."""
-    encoding = _encoding(data)
+    """As ``read_text``, for the content of a file or a pipe (since API 1.6)."""
     try:
-        text = data.decode(encoding)
+        return io.StringIO(data.decode(json.detect_encoding(data)), newline=None).read()
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"line {line} is not valid {encoding.upper()}; save the file as UTF-8") from error
-    return io.StringIO(text.removeprefix("\ufeff"), newline=None).read()
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"line {line} is not valid {error.encoding.upper()}; save the file as UTF-8") from error
 
 
 def read_secret(path: str, what: str) -> str:
@@ -63,30 +61,16 @@ def write_text(path: str, text: str, *, mode: int = 0o644) -> None:
 
     :raises ConfigError: it cannot be written.
     """
-    new = f"{path}.new"
     try:
         os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        with suppress(FileNotFoundError):
-            os.unlink(new)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
+        with replacing(path, mode, temporary=f"{path}.new") as file:
             os.fchmod(file.fileno(), mode)
             with suppress(FileNotFoundError):
                 former = os.stat(path)
                 if os.geteuid() == 0:
                     os.fchown(file.fileno(), former.st_uid, former.st_gid)
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        replace_file(new, path)
+            file.write(text.encode())
     except UnicodeEncodeError:
         raise ConfigError(f"a path in it is not valid UTF-8, so {path} cannot name it") from None
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None
-
-
-def _encoding(data: bytes) -> str:
-    if data.startswith(codecs.BOM_UTF16_LE) or data[1:2] == b"\0":
-        return "utf-16-le"
-    if data.startswith((codecs.BOM_UTF16_BE, b"\0")):
-        return "utf-16-be"
-    return "utf-8"

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from typer import Argument, Option, Typer
 
+from sheepdog.client.api import decode_text
 from sheepdog.client.management import Client, SheepTooOld
 from sheepdog.errors import InvalidParameters, ObjectExists, ObjectNotFound, SheepdogError
 from sheepdog_cli.api import (
@@ -78,10 +79,7 @@ def _read_url() -> str:
             return getpass("Address of the target (not shown): ")
         except EOFError:
             return ""
-    data = sys.stdin.buffer.read(4 * wire.URL_BYTES_MAX)
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return data.decode("utf-16", "replace")
-    return data.decode("utf-8", "surrogateescape")
+    return decode_text(sys.stdin.buffer.read(4 * wire.URL_BYTES_MAX))
 
 
 @app.command("list")

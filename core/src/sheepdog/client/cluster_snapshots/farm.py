@@ -31,6 +31,7 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.toolkit.directories import (
     is_directory,
     path_exists,
+    replacing,
     sync_directory,
 )
 
@@ -186,17 +187,10 @@ class Farm:
     def _write(path: str, data: Buffer) -> None:
         import threading
 
-        # Write under a temporary name first, so that a file with its final name is complete even after a crash.
-        temporary = f"{path}.{os.getpid()}.{threading.get_ident()}.tmp"
         try:
-            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as target:
+            with replacing(path, 0o600, temporary=f"{path}.{os.getpid()}.{threading.get_ident()}.tmp") as target:
                 target.write(data)
-                target.flush()
-                os.fsync(target.fileno())
-            os.rename(temporary, path)
         except OSError as error:
-            with suppress(OSError):
-                os.unlink(temporary)
             raise FarmError(f"cannot write {path}: {os.strerror(error.errno or 0)}") from error
 
 

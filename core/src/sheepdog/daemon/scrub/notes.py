@@ -8,7 +8,7 @@ import os
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from sheepdog.toolkit.directories import replace_file
+from sheepdog.toolkit.directories import replacing
 from sheepdog.toolkit.reserve import Reserve
 
 logger = logging.getLogger(__name__)
@@ -76,13 +76,11 @@ class ScrubNotes:
         """Writes the file, and logs a failure. May block."""
         if self._path is None:
             return
-        temporary = f"{self._path}.tmp"
         path = self._path
 
         def write() -> None:
-            with open(temporary, "w", encoding="ascii") as file:
-                json.dump(asdict(self.state), file)
-            replace_file(temporary, path)
+            with replacing(path, 0o666, flush=False) as file:
+                file.write(json.dumps(asdict(self.state)).encode())
 
         try:
             Reserve(os.path.dirname(path)).use(write)

@@ -22,7 +22,7 @@ from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import ConfigError
 from sheepdog.file_reads import is_unreadable
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
-from sheepdog.toolkit.directories import names_in, remove_path, replace_file, sync_directory
+from sheepdog.toolkit.directories import names_in, remove_path, replacing, sync_directory
 
 LOG_FILE = "log"
 _CHECK = Struct("<Q")
@@ -75,12 +75,8 @@ class AbsentLogs:
     def _write(self, disk: str, name: str, entries: Sequence[JournalEntry]) -> None:
         directory, data = os.path.join(self._root, disk), b"".join(entry.pack() for entry in entries)
         os.makedirs(directory, exist_ok=True)
-        temporary = os.path.join(directory, f"new-{name}")
-        with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, FILE_MODE)) as file:
+        with replacing(f"{directory}/{name}", FILE_MODE, temporary=f"{directory}/new-{name}") as file:
             file.writelines((data, _CHECK.pack(xxh3_64_intdigest(data))))
-            file.flush()
-            os.fsync(file.fileno())
-        replace_file(temporary, os.path.join(directory, name))
         for path in (directory, self._root, self._base):
             sync_directory(path)
 
