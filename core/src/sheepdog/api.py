@@ -88,7 +88,6 @@ from sheepdog.contracts.store_interfaces import (
     NewShard,
     OrderedCommits,
     SelfChecking,
-    ShardBatches,
 )
 from sheepdog.contracts.traces import Span, Told, Trace
 from sheepdog.contracts.transport import Accept, Address, Buffer, Channel, Listener, Proof, Receiver, Transport
@@ -457,7 +456,6 @@ __all__ = [
     "ServiceSession",
     "Services",
     "SessionLost",
-    "ShardBatches",
     "ShardContent",
     "ShardCorrupt",
     "ShardKey",

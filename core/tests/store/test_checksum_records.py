@@ -1,16 +1,16 @@
-"""A plugin may keep core's checksums as records (``ChecksumRecords``, ``ShardBatches``). None of our stores does."""
+"""A plugin may keep core's checksums as records (``ChecksumRecords``). None of our stores does."""
 
 from contextlib import closing
 
 import pytest
+from tests.support.fakes.local_stores import checksummed
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.contracts.store_interfaces import NewShard, ShardBatches
+from sheepdog.contracts.store_interfaces import ChecksumRecords
 from sheepdog.daemon.compat.object_store import saved_sums
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt
-from sheepdog.testing.fakes.local_stores import checksummed
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import ASSORTED, KEY, get, put
 
@@ -23,7 +23,7 @@ class Medium(MemoryMedium):
         self.records, self.flushed_records, self.has_room = {}, {}, True
 
 
-class RecordStore(MemoryStore, ShardBatches):
+class RecordStore(MemoryStore, ChecksumRecords):
     def __init__(self, options, medium):
         super().__init__(options, medium)
         self.medium, self.records = medium, medium.records
@@ -64,19 +64,6 @@ class RecordStore(MemoryStore, ShardBatches):
         if not self.exists(key):
             self._copy_record(key, epoch, None)
         super().revive(key, epoch)
-
-    def create_many(self, shards, records):
-        for key, size, pieces in shards:
-            self.create(key, b"", offset_bytes=0, size_bytes=size, sparse=True, durable=True)
-            for offset, data in pieces:
-                self.write(key, data, offset_bytes=offset, durable=True)
-        self.save_many_checksums(records)
-
-    def read_many(self, keys, bytes_max):
-        for key in keys:
-            record = self.load_checksums(key, None)
-            small = record and self.size(key) <= bytes_max
-            yield (NewShard(key, self.size(key), [(0, get(self, key))]), record) if small else None
 
 
 class TestRecordStore(StoreKit):

@@ -112,9 +112,10 @@ def test_source_that_cannot_be_read(files, monkeypatch):
         io.copy_contents(*files)
 
 
-@pytest.fixture(params=[True, False], ids=["C", "Python"])
+@pytest.fixture(params=[True, False], ids=["at once", "after a failure"])
 def either_way(request, monkeypatch):
-    monkeypatch.setattr(io, "IN_C", io.IN_C and request.param)
+    if not request.param:
+        monkeypatch.setattr(io.native, "write_pieces", lambda *_: 0)
 
 
 def write_calls():

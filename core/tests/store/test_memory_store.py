@@ -3,10 +3,10 @@
 import random
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.errors import StoreBusy, StoreDeviceError, StoreFull
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import KEY, OTHER, get, get_stale, put
 

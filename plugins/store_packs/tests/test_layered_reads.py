@@ -39,7 +39,8 @@ def layered(tmp_path, monkeypatch, filled):
 @pytest.mark.parametrize("filled", [True, False], ids=["full", "sparse"])
 def test_any_range(tmp_path, monkeypatch, filled, in_c):
     """Aligned or not, from the page cache or from the disk, a read returns each block of its own layer."""
-    monkeypatch.setattr(open_files, "IN_C", in_c and open_files.IN_C)
+    if not in_c:
+        monkeypatch.setattr(open_files.native, "identify", lambda fd: None)  # as on NFS
     store, content = layered(tmp_path, monkeypatch, filled)
     chance = random.Random(2)
     for round_ in range(60):
@@ -69,7 +70,6 @@ def test_a_lost_layer_is_noticed(tmp_path, monkeypatch, damage):
         store.read_into(HEAD, buffer, offset_bytes=0)
 
 
-@pytest.mark.skipif(not open_files.IN_C, reason="needs the C extension")
 def test_one_call_reads_all_layers(tmp_path, monkeypatch):
     """The interpreter does not make a transfer for each run of blocks."""
     store, content = layered(tmp_path, monkeypatch, filled=True)

@@ -11,6 +11,7 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.recovery.records.notes import FileNotes, Notes
@@ -18,11 +19,10 @@ from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, replay
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.opening import LocalStores
 from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import StoreDeviceError, StoreFull
@@ -57,7 +57,7 @@ class Node:
         if fresh:
             self.packs.wipe()  # as a format does
         self.log = SmallWriteLog(str(self.base), synced=True, size_bytes=2 << 20)
-        self.store = LocalStore(self.packs).with_undo_log(self.log)
+        self.store = adapted(self.packs).with_log(UndoLog(self.packs, self.log))
         create(self.store, key(999), DATA, SIZE, durable=True)
 
     def close(self):
@@ -279,7 +279,7 @@ def revive(store, one):
 
 UNLOGGED = {
     "create": lambda store, one: create(store, one, DATA * 16, durable=True),
-    "batch": lambda store, one: store.create_many([NewShard(one, SIZE, [(0, DATA * 16)])], {one}, durable=True),
+    "batch": lambda store, one: store.create_many([NewShard(one, SIZE, [(0, DATA * 16)])], {one}),
     "revive": revive,
 }
 
@@ -348,11 +348,7 @@ def test_a_failed_commit_is_repeated_before_an_entry_counts(tmp_path, monkeypatc
     create(packs, one, DATA * 16, durable=True)
     packs.retire(one, 3)
     packs.sync_stale()
-    store = (
-        LocalStore(packs).with_undo_log(log)
-        if coded
-        else LocalStore(packs).with_log(JournaledWrites(packs, packs, log))
-    )
+    store = adapted(packs).with_log((UndoLog if coded else JournaledWrites)(packs, log))
     with monkeypatch.context() as patch, pytest.raises(StoreFull):
         patch.setattr(WriteLog, "append", refuse)
         make(store, one)

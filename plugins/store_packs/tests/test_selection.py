@@ -118,7 +118,7 @@ def test_without_the_plugin(tmp_path, uninstall):
 async def test_conversion_and_formats(backend, tmp_path):
     """The packs take over from the running store with its checksums, and each format selects the engine again."""
     await backend.convert()
-    assert backend.store.commits is None and not backend.state.store_shares
+    assert not backend.store.abilities.is_thin and not backend.state.store_shares
 
     backend.state.flags = ClusterFlag.THIN
     await backend.convert()

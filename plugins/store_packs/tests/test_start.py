@@ -141,7 +141,7 @@ def test_a_damaged_log_makes_all_shards_outdated(node, damage):
         assert node.stores.has_lost and node.stores.is_outdated and get(node.store, IDLE) == b"idle"
         node.stop()
     node.start()
-    node.store.integrity.clear_outdated()
+    node.store.abilities.integrity.clear_outdated()
     node.kill()
     node.start()
 

@@ -10,10 +10,10 @@ from functools import partial
 from itertools import count
 
 import pytest
+from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog.api import StoreOptions, Trust, sum_of
 from sheepdog.errors import ConfigError, ShardCorrupt, StoreDamaged, StoreDeviceError
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.testing.kits.store import get
 from sheepdog_store_packs import files, log_format, sheepdog_stopped_disk
 from sheepdog_store_packs.layout import Name

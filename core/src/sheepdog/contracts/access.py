@@ -21,7 +21,7 @@ class _Connection(Protocol):
 
 
 class AccessPolicy:
-    """Which certificates and local connections a sheep accepts (since API 1.2). Used on the event loop only."""
+    """Which certificates and local connections a sheep accepts. Used on the event loop only."""
 
     def __init__(self) -> None:
         self.revoked: frozenset[str] = frozenset()

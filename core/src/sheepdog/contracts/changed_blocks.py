@@ -1,4 +1,4 @@
-"""Lets a front end find the ranges that differ between two snapshots, without reading them (since API 1.2)."""
+"""Lets a front end find the ranges that differ between two snapshots, without reading them."""
 
 from __future__ import annotations
 

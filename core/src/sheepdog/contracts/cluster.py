@@ -100,7 +100,7 @@ class ClusterSession(ABC):
         return {}
 
     async def expel(self, node: NodeId, is_dead: Callable[[], Awaitable[bool]]) -> None:
-        """Ends the session of a member whose process has died, before that session expires (since API 1.2).
+        """Ends the session of a member whose process has died, before that session expires.
 
         The driver first notes which session ``node`` has, then awaits ``is_dead()``, and ends that session if the
         answer is yes. A process that has joined since is not affected. Called only if ``ClusterDriver.expels``; errors
@@ -108,7 +108,7 @@ class ClusterSession(ABC):
         """
 
     async def record_epoch(self, ctime: int, epoch: int) -> None:
-        """Stores with a majority of the voters that this node is about to serve in that epoch (since API 1.4).
+        """Stores with a majority of the voters that this node is about to serve in that epoch.
 
         A driver without built-in voters does nothing.
 
@@ -116,7 +116,7 @@ class ClusterSession(ABC):
         """
 
     def recorded_epochs(self) -> Mapping[str, tuple[int, int]]:
-        """The last arguments of each node's ``record_epoch``, by the node's address (since API 1.4).
+        """The last arguments of each node's ``record_epoch``, by the node's address.
 
         It must leave out a node whose last call it may have lost, or that may have served without a call.
         """
@@ -152,10 +152,10 @@ class ClusterDriver(ABC):
     """The address that a sheep announces without ``-y``; ``None`` means the first address that is not loopback."""
 
     has_secret: bool = False
-    """Whether members share a secret, and the driver implements ``rotate_secret`` (since API 1.2)."""
+    """Whether members share a secret, and the driver implements ``rotate_secret``."""
 
     def rotate_secret(self, step: str, secret: str) -> None:
-        """Takes one step towards a new secret, and stores it durably (since API 1.2). Called from a worker thread.
+        """Takes one step towards a new secret, and stores it durably. Called from a worker thread.
 
         Every member takes a step before any member takes the next one. Repeating a step changes nothing.
 
@@ -165,7 +165,7 @@ class ClusterDriver(ABC):
         raise ConfigError(f"the cluster driver {self.name} has no secret to rotate")
 
     async def servers(self, me: Node) -> tuple[Sequence[str], str | None]:
-        """The built-in servers that vote, as far as this node knows them, and its own address (since API 1.3).
+        """The built-in servers that vote, as far as this node knows them, and its own address.
 
         It also works without a session.
 
@@ -178,7 +178,7 @@ class ClusterDriver(ABC):
         return False
 
     async def restore_quorum(self, me: Node, server: str) -> None:
-        """Makes ``server`` the only voter at the next ``join``, because the majority is lost (since API 1.3).
+        """Makes ``server`` the only voter at the next ``join``, because the majority is lost.
 
         The node with that address drops the former voters, and every other node connects to it.
 
@@ -187,19 +187,19 @@ class ClusterDriver(ABC):
         await self.servers(me)
 
     async def vote(self, me: Node) -> None:
-        """Keeps this node's built-in server voting until cancelled, while the node is not a member (since API 1.4).
+        """Keeps this node's built-in server voting until cancelled, while the node is not a member.
 
         It returns at once if the node has no vote, or cannot vote.
         """
 
     def suggest_hosts(self, hosts: Sequence[str]) -> None:
-        """Names the IP addresses of hosts that have been members, before the first ``join`` (since API 1.4).
+        """Names the IP addresses of hosts that have been members, before the first ``join``.
 
         A driver with built-in servers looks for the cluster there if none of the servers that it knows answers.
         """
 
     def readdress(self, host: str, moves: Mapping[str, str]) -> Sequence[str]:
-        """Adapts what the driver has stored to new addresses of hosts, while the node is stopped (since API 1.4).
+        """Adapts what the driver has stored to new addresses of hosts, while the node is stopped.
 
         Repeating the call changes nothing. It blocks.
 

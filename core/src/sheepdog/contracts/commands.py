@@ -1,4 +1,4 @@
-"""The channel through which the management API reaches a cluster (since API 1.2)."""
+"""The channel through which the management API reaches a cluster."""
 
 from __future__ import annotations
 

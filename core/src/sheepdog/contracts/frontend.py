@@ -34,28 +34,28 @@ class FrontEndContext:
     services: Services
     volumes: Volumes
     measure: Measure = nothing_measured
-    """Returns the node's metrics (since API 1.1)."""
+    """Returns the node's metrics."""
     overview: Overview = field(default_factory=Overview)
-    """Reports the state of the cluster (since API 1.1)."""
+    """Reports the state of the cluster."""
     orders: Orders = field(default_factory=Orders)
-    """Creates, changes and deletes volumes (since API 1.1)."""
+    """Creates, changes and deletes volumes."""
     hypervolumes: Hypervolumes | None = None
-    """Gives access to hypervolumes as tables of blocks; always set inside a node (since API 1.1)."""
+    """Gives access to hypervolumes as tables of blocks; always set inside a node."""
     trace: Trace = nothing_traced
-    """Traces single requests across nodes (since API 1.1)."""
+    """Traces single requests across nodes."""
     batch: AbstractContextManager[None] = field(default_factory=nullcontext)
     """The requests to volumes that are made inside ``with batch`` share network sends and flushes. The block must not
-    await (since API 1.2)."""
+    await."""
     changed_blocks: ChangedBlocks | None = None
-    """Compares snapshots; always set inside a node (since API 1.2)."""
+    """Compares snapshots; always set inside a node."""
     commands: CommandChannel = field(default_factory=CommandChannel)
-    """Gives the whole management API, as ``Management(context.commands)`` (since API 1.2)."""
+    """Gives the whole management API, as ``Management(context.commands)``."""
     host_paths: HostPaths | None = None
-    """Gives access to the volumes of hosts that are named by an NQN; always set inside a node (since API 1.2)."""
+    """Gives access to the volumes of hosts that are named by an NQN; always set inside a node."""
     guest_volumes: ForGuest | None = None
     """As ``volumes``, for a client that serves a guest. In a thin cluster, its opens and requests wait without a limit
     while a host or disk that may return could have their data. ``guest_volumes(is_wanted)`` asks that function about
-    once a second while an open waits; ``abandon`` ends the other waits. Always set inside a node (since API 1.5)."""
+    once a second while an open waits; ``abandon`` ends the other waits. Always set inside a node."""
 
 
 class FrontEnd(ABC):
@@ -80,7 +80,7 @@ class FrontEnd(ABC):
         """
 
     def serve_outside(self, context: OutsideContext) -> None:
-        """Serves in a separate process, and blocks until it ends. Optional (since API 1.1).
+        """Serves in a separate process, and blocks until it ends. Optional.
 
         :raises ConfigError: this front end does not support it.
         """

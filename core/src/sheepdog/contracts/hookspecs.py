@@ -85,7 +85,7 @@ def sheepdog_transport(options: str) -> Transport:  # type: ignore[empty-body]  
     """Returns a transport. Called inside the event loop that will use it.
 
     :param options: the text after ``name:`` of ``sheep --transport``, unchanged; empty if there is none. A plugin
-        without options may omit the parameter (since API 1.1).
+        without options may omit the parameter.
     :raises ConfigError: the options are invalid.
     """
 
@@ -101,7 +101,7 @@ def sheepdog_frontend(options: str) -> FrontEnd:  # type: ignore[empty-body]  # 
 
 @_hookspec
 def sheepdog_module(context: ModuleContext) -> object:
-    """Adds the module's tables, jobs, commands and health findings to the node (provisional in API 1.3).
+    """Adds the module's tables, jobs, commands and health findings to the node (provisional).
 
     Every installed module is loaded, inside the event loop and before the node joins. The node keeps the result.
     """

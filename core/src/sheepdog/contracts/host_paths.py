@@ -16,14 +16,14 @@ from sheepdog.model.nvme import HostSecrets
 
 
 class Offer(NamedTuple):
-    """A volume, and the portals at which a host should connect to it, with the preferred one first (since API 1.3)."""
+    """A volume, and the portals at which a host should connect to it, with the preferred one first."""
 
     volume: UUID
     portals: tuple[Address, ...]
 
 
 class HostPath(Protocol):
-    """One host's path to one volume through this node (since API 1.2).
+    """One host's path to one volume through this node.
 
     A request that the volume's I/O limit holds for too long fails with ``Throttled``, and the host should repeat it.
     """
@@ -51,7 +51,7 @@ class HostPath(Protocol):
 
 
 class HostPaths(Protocol):
-    """The volumes that are attached to hosts by NQN (since API 1.2)."""
+    """The volumes that are attached to hosts by NQN."""
 
     @property
     def serving(self) -> bool:
@@ -81,13 +81,13 @@ class HostPaths(Protocol):
         """The announced addresses of all members that answer within a few seconds, with this node's first."""
 
     async def offers(self, host: str, remote: Address, local: Address) -> Sequence[Offer]:
-        """The volumes of ``volumes_of``, each on a few nodes. Other nodes accept the host too (since API 1.3).
+        """The volumes of ``volumes_of``, each on a few nodes. Other nodes accept the host too.
 
         :param remote: with ``local``, the addresses of the host's channel. They show which node is on the same host.
         """
 
     async def revision(self, host: str) -> object:
-        """A value that changes whenever the offers for the NQN may have changed. It is cheap (since API 1.3)."""
+        """A value that changes whenever the offers for the NQN may have changed. It is cheap."""
 
     async def prefers(self, volume: UUID, host: str, remote: Address, local: Address) -> bool:
-        """Whether a new path through this node should become the active one, even if there is one (since API 1.3)."""
+        """Whether a new path through this node should become the active one, even if there is one."""

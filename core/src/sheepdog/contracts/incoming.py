@@ -26,11 +26,11 @@ class Incoming(ABC):
         """
 
     def write_summed(self, data: Buffer, sums: array[int]) -> None:
-        """As ``write`` at offset 0, for whole blocks whose checksums the caller has computed (since API 1.3)."""
+        """As ``write`` at offset 0, for whole blocks whose checksums the caller has computed."""
         self.write(data, offset_bytes=0)
 
     def write_with_checksums(self, data: Buffer, sums: array[int]) -> bool:
-        """Writes the whole content, and gives its blocks these checksums, even wrong ones (since API 1.4).
+        """Writes the whole content, and gives its blocks these checksums, even wrong ones.
 
         A checksum of 0 leaves its block unverified. Only a ``ChecksummedStore`` does this; others return False.
         """

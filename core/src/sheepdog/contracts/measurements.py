@@ -93,7 +93,7 @@ class DiskUse:
     failure: str = ""
     """Why the disk was removed; empty while it is in use."""
     hardware: str = ""
-    """Its device, model and serial number, as far as they are known. Only ``Overview`` sets it (since API 1.5)."""
+    """Its device, model and serial number, as far as they are known. Only ``Overview`` sets it."""
 
 
 @dataclass(frozen=True, slots=True)

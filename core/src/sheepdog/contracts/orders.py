@@ -82,7 +82,7 @@ class Orders:
         raise _unsupported()
 
     async def cancel_job(self, job: str) -> None:
-        """Cancels the job with that id (since API 1.3).
+        """Cancels the job with that id.
 
         :raises InvalidParameters: such a job cannot be cancelled.
         """

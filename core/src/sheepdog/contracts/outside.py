@@ -63,7 +63,7 @@ class RemoteVolume(Protocol):
         """Closes the volume. Repeating it is harmless."""
 
     def __enter__(self) -> Self:
-        """Returns the volume, which the end of the block closes (since API 1.3)."""
+        """Returns the volume, which the end of the block closes."""
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -26,23 +26,23 @@ class MemberState:
     disks: tuple[DiskUse, ...] = ()
     recovery: RecoveryProgress = field(default_factory=RecoveryProgress)
     loads: Mapping[str, Load] = field(default_factory=dict)
-    """``Measurements.loads`` of that node; empty if it runs an older release."""
+    """``Measurements.loads`` of that node; empty if it has not reported them."""
     label: str = ""
-    """Its display name: the name of its host if that is known and unique, otherwise ``name`` (since API 1.3)."""
+    """Its display name: the name of its host if that is known and unique, otherwise ``name``."""
     zone_label: str = ""
-    """The host whose default zone it is in, or else the number of its zone (since API 1.3)."""
+    """The host whose default zone it is in, or else the number of its zone."""
 
 
 @dataclass(frozen=True, slots=True)
 class AbsentNode:
-    """A node that was a member and has not come back (since API 1.2)."""
+    """A node that was a member and has not come back."""
 
     name: str
     """Address and port, as dog writes them."""
     since: float = 0.0
     """When it left, in seconds since 1970; 0 if the cluster is waiting for it after an outage."""
     label: str = ""
-    """As in ``MemberState`` (since API 1.3)."""
+    """As in ``MemberState``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +59,11 @@ class JobState:
     total: int
     """0 while it is unknown."""
     id: str = ""
-    """For ``Orders.cancel_job`` (since API 1.3)."""
+    """For ``Orders.cancel_job``."""
     state: str = "running"
-    """``waiting``, ``running``, or ``failed`` until the cluster retries it (since API 1.3)."""
+    """``waiting``, ``running``, or ``failed`` until the cluster retries it."""
     reason: str = ""
-    """Why it waits or has failed (since API 1.3)."""
+    """Why it waits or has failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,18 +101,18 @@ class ClusterState:
     jobs: tuple[JobState, ...] = ()
     """The jobs of external programs that ``dog cluster jobs`` lists, the oldest first."""
     absent: tuple[AbsentNode, ...] = ()
-    """The nodes that left during the last 256 epochs, or that the cluster waits for (since API 1.2)."""
+    """The nodes that left during the last 256 epochs, or that the cluster waits for."""
     census: Census = field(default_factory=Census)
-    """How many of the referenced objects have all their shards, without details per volume (since API 1.3)."""
+    """How many of the referenced objects have all their shards, without details per volume."""
 
     def findings(self) -> list[tuple[int, str, tuple[str, ...], str]]:
-        """Each problem for display: its severity, its text, its consequences and the advice (since API 1.4)."""
+        """Each problem for display: its severity, its text, its consequences and the advice."""
         return list(outline(self.problems))
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeSpace:
-    """The space of a volume or snapshot in a thin cluster, for one copy and without parity (since API 1.2)."""
+    """The space of a volume or snapshot in a thin cluster, for one copy and without parity."""
 
     name: str
     snap_id: int
@@ -140,7 +140,7 @@ class Overview:
         return ()
 
     async def space(self, *, wait_s: float) -> Mapping[int, VolumeSpace]:
-        """Returns the space of the volumes and snapshots by vid, without those for which it is unknown (since API 1.2).
+        """Returns the space of the volumes and snapshots by vid, without those for which it is unknown.
 
         The result is empty in a classic cluster. It is cached, and a call starts a new measurement when one is due.
 
@@ -150,7 +150,7 @@ class Overview:
         return {}
 
     def attachments(self, name: str) -> Attachments | None:
-        """Returns the attachments of a working volume, or ``None`` if it is unrestricted (since API 1.2).
+        """Returns the attachments of a working volume, or ``None`` if it is unrestricted.
 
         It asks no other node, so a call for each listed volume is cheap.
         """

@@ -89,7 +89,7 @@ class RedundancyScheme(ABC):
 
     @property
     def field_polynomial(self) -> int:
-        """The polynomial of GF(2^8) over which the code is linear, such as 0x11D, or else 0 (since API 1.2).
+        """The polynomial of GF(2^8) over which the code is linear, such as 0x11D, or else 0.
 
         Linear means that byte ``n`` of every shard is a fixed linear combination of byte ``n`` of any sufficient
         others, and that ``rebuild`` accepts parts of any common length. Recovery can then resync shards by block.
@@ -97,7 +97,7 @@ class RedundancyScheme(ABC):
         return 0
 
     def with_unit(self, unit_bytes: int) -> RedundancyScheme | None:
-        """The same code with another stripe unit, or ``None`` if it has only its own layout (since API 1.3).
+        """The same code with another stripe unit, or ``None`` if it has only its own layout.
 
         Unit ``n`` of an object is then stored as it is, as unit ``n // shards_to_read`` of shard
         ``n % shards_to_read``. Core relies on that to read one shard for a small read, and to write only the changed

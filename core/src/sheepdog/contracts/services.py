@@ -52,12 +52,12 @@ class Services:
     shares_ports: bool = False
     """Whether ``transport`` shares its ports with other nodes of this host by ``SO_REUSEPORT``.
 
-    A plugin that binds its own sockets must then do the same (since API 1.1).
+    A plugin that binds its own sockets must then do the same.
     """
     access: AccessPolicy = field(default_factory=AccessPolicy)
-    """Which certificates and local connections the listeners accept (since API 1.2)."""
+    """Which certificates and local connections the listeners accept."""
     siblings: Siblings | None = None
-    """The other nodes of ``sheep --processes``, for front ends (since API 1.5)."""
+    """The other nodes of ``sheep --processes``, for front ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class VolumeInfo:
     since: float = 0.0
     """The time of a snapshot. For a working volume, the time of its creation or of its newest snapshot.
 
-    In seconds since 1970 (this and the following fields since API 1.1).
+    In seconds since 1970.
     """
     parent_vid: int = 0
     """The snapshot that it derives from; 0 for none."""
@@ -87,7 +87,7 @@ class VolumeInfo:
     locked: bool = False
     """Whether this node lacks its key, and so cannot open it."""
     incomplete: bool = False
-    """Whether it cannot be opened until a restore or an import has ended. Only ``list`` says so (since API 1.5)."""
+    """Whether it cannot be opened until a restore or an import has ended. Only ``list`` says so."""
 
 
 class Volume(Protocol):
@@ -138,14 +138,14 @@ class Volume(Protocol):
         """
 
     def watch(self, is_there: Callable[[], bool]) -> None:
-        """Makes delayed changes depend on ``is_there()``, usually that of the client's channel (since API 1.1).
+        """Makes delayed changes depend on ``is_there()``, usually that of the client's channel.
 
         A change that had to wait for the cluster is applied only while it returns True, because the client may have
         reconnected through another node.
         """
 
     def identify_client(self, remote: str, local: str) -> None:
-        """Tells the node where the client is, by the two addresses of its channel (since API 1.2).
+        """Tells the node where the client is, by the two addresses of its channel.
 
         Changes fail with ``NotAttached`` while the volume's attachments exclude the client's host. Without this call,
         the client counts as one on the node's own host.
@@ -164,7 +164,7 @@ class Volume(Protocol):
 
 @runtime_checkable
 class GrowingVolume(Protocol):
-    """An optional part of ``Volume``; test for it with ``isinstance``. A node's volumes have it (since API 1.2)."""
+    """An optional part of ``Volume``; test for it with ``isinstance``. A node's volumes have it."""
 
     def current_size_bytes(self) -> int:
         """The size that this node knows now, without asking the cluster. ``info`` has it after the next ``refresh``."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Siblings(ABC):
-    """Moves connections between the nodes of a host, so that each volume has one node (since API 1.5).
+    """Moves connections between the nodes of a host, so that each volume has one node.
 
     A ``service`` is a name that is the same for one front end on all these nodes, and differs from that of others.
     """

@@ -1,4 +1,4 @@
-"""How ``dog store`` reads the disks of a stopped node through a store plugin (since API 1.3)."""
+"""How ``dog store`` reads the disks of a stopped node through a store plugin."""
 
 from __future__ import annotations
 

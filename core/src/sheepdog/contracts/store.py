@@ -52,20 +52,20 @@ class StoreOptions:
     :param node: set if vnodes belong to disks. The store must then place objects by the ``DiskRing`` of this node, so
         that the loss of a disk moves only that disk's objects.
     :param reserved_bytes: returns the space that the node holds for its own files on the file system of a disk. A store
-        should count it as free when it records the disk's weight (since API 1.2).
+        should count it as free when it records the disk's weight.
     :param durable: core flushes what must survive a power loss. Otherwise (``sheep -n``) it never flushes, and every
-        change must survive the end of the process by itself (since API 1.3, as are the next two).
+        change must survive the end of the process by itself.
     :param former: an open store on the same disks. The new store owns it from now on, serves its shards, and lists them
         as ``misplaced`` until ``relocate`` has copied them. Core passes it only to the store of thin clusters.
     :param converting: the cluster has been classic until now, so only ``former`` has shards.
     :param checksummed: puts core's checksums around a store of object files. A ``ChecksummedStore`` uses ``former``
-        through it (since API 1.4, as is the next one).
+        through it.
     :param saved_checksums: returns the block checksums that core has saved for a version of a shard, from its key, its
         epoch and its record (``ChecksumRecords``), if it has one. A store that has become a ``ChecksummedStore``
-        imports them.
+        imports them. Core removes its files at the first start at which ``imports_checksums`` is false.
     :param before_loss: the store calls it with the reason when it is being opened, before it gives up a damaged log or
         an unreadable file. It raises ``ConfigError`` if no other node could repair the loss, and the store then leaves
-        those files as they are (since API 1.5, as is the next one).
+        those files as they are.
     :param log_torn: the store calls it when it is being opened, before it overwrites a last record that is not intact.
         That record may have been acknowledged, so core prefers the replicas of other nodes.
     :param has_marks: objects had writes in flight shortly before the node ended, so core will ask for
@@ -205,7 +205,7 @@ class ObjectStore(ABC):
         """
 
     def remove_many(self, keys: Sequence[ShardKey]) -> None:
-        """As ``remove`` for each of these shards that exists. After an error, any of them may be gone (since API 1.3).
+        """As ``remove`` for each of these shards that exists. After an error, any of them may be gone.
 
         A store that commits each removal overrides this, so that they share one commit.
         """
@@ -218,14 +218,14 @@ class ObjectStore(ABC):
         """Whether the live shard exists. Checks the medium, not a cache of names."""
 
     def existing(self, keys: Sequence[ShardKey]) -> set[ShardKey]:
-        """Those of the shards for which ``exists`` is true (since API 1.3).
+        """Those of the shards for which ``exists`` is true.
 
         A store with an index overrides this, so that they share a query.
         """
         return set(filter(self.exists, keys))
 
     def preload(self, keys: Sequence[ShardKey], *, epoch: int | None = None) -> None:
-        """A hint that these live shards, or their stale versions of ``epoch``, are about to be used (since API 1.3).
+        """A hint that these live shards, or their stale versions of ``epoch``, are about to be used.
 
         They need not exist, and may change meanwhile. A store with an index looks them up with one query.
         """
@@ -242,7 +242,7 @@ class ObjectStore(ABC):
         """Every live shard, in ascending order of (oid, index)."""
 
     def inode_keys(self) -> Iterator[ShardKey]:
-        """The keys of the live inodes (since API 1.3). A store with an index overrides it, as each start calls it."""
+        """The keys of the live inodes. A store with an index overrides it, as each start calls it."""
         return (key for key in self.keys() if is_inode(key.oid) and not index_of(key.oid))
 
     @abstractmethod
@@ -297,7 +297,7 @@ class ObjectStore(ABC):
         """Asks the store to free that stale version now. A store may keep it until ``purge_stale``."""
 
     def drop_many_stale(self, versions: Sequence[tuple[ShardKey, int]]) -> None:
-        """As ``drop_stale`` for each key and epoch. A store may override it to share commits (since API 1.3)."""
+        """As ``drop_stale`` for each key and epoch. A store may override it to share commits."""
         for key, epoch in versions:
             self.drop_stale(key, epoch)
 
@@ -316,7 +316,7 @@ class ObjectStore(ABC):
         """
 
     def write_out(self, keys: Sequence[ShardKey], hurried: Callable[[], bool]) -> None:
-        """A hint that a ``sync`` of these shards will follow in the background (since API 1.3).
+        """A hint that a ``sync`` of these shards will follow in the background.
 
         A store whose flush would fill the disk's queue sends their changes gradually now, until ``hurried()``. It
         leaves any error to ``sync``.
@@ -367,7 +367,7 @@ class ObjectStore(ABC):
 
     @property
     def drains_disks(self) -> bool:
-        """Whether the store has ``drain_disk`` and ``uses_disk`` (since API 1.2)."""
+        """Whether the store has ``drain_disk`` and ``uses_disk``."""
         return False
 
     def drain_disk(self, path: str | None) -> None:

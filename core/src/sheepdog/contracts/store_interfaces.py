@@ -1,4 +1,4 @@
-"""Optional interfaces that a store may implement beside ``ObjectStore`` (since API 1.3).
+"""Optional interfaces that a store may implement beside ``ObjectStore``.
 
 A store inherits from those that it supports. Core asks for an interface and never for a particular store, and does
 without the feature if the store lacks it. The conformance kit checks each interface that the store has.
@@ -117,33 +117,6 @@ class NewShard(NamedTuple):
     pieces: Sequence[tuple[int, Buffer]]
 
 
-class ShardBatches(ChecksumRecords):
-    """A store that reads and creates many small shards at a time, together with their records.
-
-    Core no longer calls these methods. ``ChecksummedStore`` has their successors.
-    """
-
-    @abstractmethod
-    def create_many(self, shards: Sequence[NewShard], records: Mapping[ShardKey, bytes]) -> None:
-        """Creates at most 256 shards that do not exist. A mutator of each.
-
-        On return, and also after ``StoreFull``, all that exist are as durable as ``StoreOptions.durable`` says. A crash
-        leaves each shard either missing, or whole and with its record.
-
-        :param records: the checksum records of the shards that have one.
-        :raises StoreFull: there is no space for a shard or its record. Others may have been created.
-        """
-
-    @abstractmethod
-    def read_many(self, keys: Sequence[ShardKey], bytes_max: int) -> Iterator[tuple[NewShard, bytes] | None]:
-        """Yields the content and the record of each of at most 256 live shards, or ``None`` to leave one out.
-
-        It leaves out at least those that have no record, are ``reserved``, or store more than ``bytes_max``. Each
-        record was current at some time since the call began. The content may be from another moment, so core verifies
-        it.
-        """
-
-
 class Damage(NamedTuple):
     """Damage on one disk that is not repaired yet.
 
@@ -211,7 +184,7 @@ class Integrity(ABC):
 
     @property
     def is_outdated(self) -> bool:
-        """Whether a log was damaged, so that any shard may lack writes. That outlasts a restart (since API 1.4)."""
+        """Whether a log was damaged, so that any shard may lack writes. That outlasts a restart."""
         return False
 
     def clear_outdated(self) -> None:
@@ -245,7 +218,7 @@ class OrderedCommits(BlockSharing, SelfChecking):
     The store promises two things. A creation is atomic across a power loss even if it is not durable. The creations
     and removals of shards that share blocks become durable in the order in which they were made.
 
-    Since API 1.4, core calls ``try_create`` and ``try_share`` only on a ``ChecksummedStore``.
+    Core calls ``try_create`` and ``try_share`` only on a ``ChecksummedStore``.
     """
 
     @abstractmethod
@@ -278,7 +251,7 @@ class OrderedCommits(BlockSharing, SelfChecking):
         """Does up to a second of background work, such as freeing the space of removed shards. One call at a time."""
 
     def confirm_synced(self) -> None:
-        """From now on, the store notices if it loses a change that is durable now, even the last one (since API 1.5).
+        """From now on, the store notices if it loses a change that is durable now, even the last one.
 
         Core calls it before it gives up its own log entries for changes of erasure-coded shards.
         """
@@ -300,7 +273,7 @@ class LoggedWrite(NamedTuple):
 
 
 class ChecksummedStore(OrderedCommits):
-    """A store with its own block checksums and its own write log (since API 1.4).
+    """A store with its own block checksums and its own write log.
 
     Core adds no checksums to it, and logs only the undo records of erasure-coded shards. So every read raises
     ``ShardCorrupt`` instead of returning other bytes than were written, no crash makes an intact block look corrupt,
@@ -355,7 +328,7 @@ class ChecksummedStore(OrderedCommits):
 
     @property
     def checksum_losses(self) -> int:
-        """Changes when the store has lost checksums, so that core asks for ``unknown_keys`` again (since API 1.5)."""
+        """Changes when the store has lost checksums, so that core asks for ``unknown_keys`` again."""
         return 0
 
     @property
@@ -397,7 +370,7 @@ class ChecksummedStore(OrderedCommits):
         return {}
 
     def keep(self, key: ShardKey, data: Buffer, offset: int) -> bool:
-        """Lets the write that was just made to this replica survive the process, without a flush (since API 1.5).
+        """Lets the write that was just made to this replica survive the process, without a flush.
 
         Core calls it for write-back volumes, before any other change of the replica. It never waits. If it returns
         False, core syncs the write. A store that holds unsynced writes in its own memory must override it.

@@ -85,7 +85,7 @@ class Channel(ABC):
         """This side, for logs."""
 
     def is_there(self) -> bool:
-        """Whether the peer was certainly alive within the last few seconds (since API 1.1).
+        """Whether the peer was certainly alive within the last few seconds.
 
         If that is unknown, the transport probes the peer's host, which confirms or resets the connection. Ask again
         soon.
@@ -94,7 +94,7 @@ class Channel(ABC):
 
     @property
     def identity(self) -> Identity | None:
-        """The authenticated identity of the peer, which decides what it may do (since API 1.1).
+        """The authenticated identity of the peer, which decides what it may do.
 
         ``None`` means that the transport does not authenticate, and the peer may do everything. It never changes.
         """
@@ -120,13 +120,13 @@ class Listener(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """The credentials with which a transport authenticates its connections (since API 1.1).
+    """The credentials with which a transport authenticates its connections.
 
     :param certificate: the path of this node's certificate.
     :param due_s: when it should be renewed, in seconds since 1970.
     :param ends_s: when it expires.
     :param needed: whether clients on other hosts must present a certificate.
-    :param issuer: the name of the issuing authority (this and the following fields since API 1.2).
+    :param issuer: the name of the issuing authority.
     :param key: the entry that would revoke it in a revocation list.
     :param authority: the path of the authority with which the node renews it; empty if it does not.
     """
@@ -145,22 +145,21 @@ class Transport(ABC):
 
     @property
     def proof(self) -> Proof | None:
-        """The transport's current credentials, or ``None`` if it uses none (since API 1.1)."""
+        """The transport's current credentials, or ``None`` if it uses none."""
         return None
 
     @property
     def for_front_ends(self) -> Transport:
-        """The transport for front ends, which bring their own protocols and encryption (since API 1.1)."""
+        """The transport for front ends, which bring their own protocols and encryption."""
         return self
 
     def enforce(self, policy: AccessPolicy) -> None:
-        """Makes the transport apply the node's policy. Called once, before any connection (since API 1.2)."""
+        """Makes the transport apply the node's policy. Called once, before any connection."""
 
     def sharing_ports(self) -> Transport:
         """Returns a transport that shares its ports with other processes; the kernel distributes connections.
 
-        Close it separately. A transport that cannot share ports returns itself, and a second process then fails to bind
-        (since API 1.1).
+        Close it separately. One that cannot share ports returns itself, and a second process then fails to bind.
         """
         return self
 

@@ -15,6 +15,7 @@ from functools import partial
 
 from sheepdog import plugins
 from sheepdog.contracts.store import ObjectStore, StoreOptions
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.lost_writes import check_lost_writes, note_torn_log
 from sheepdog.daemon.recovery.records.notes import Notes
@@ -187,8 +188,8 @@ class DiskBay:
             return not self._troubles({path: disk}, {}, writes=True) and read_label(path) in labels
         return False
 
-    def open_alone(self, path: str, disk: DiskRecord) -> ObjectStore:
-        """Opens an engine on a disk that is not in use. The caller closes it.
+    def open_alone(self, path: str, disk: DiskRecord) -> LocalStore:
+        """Opens a store without a log on a disk that is not in use. The caller closes it.
 
         :raises SheepdogError: it is not open.
         """
@@ -203,7 +204,7 @@ class DiskBay:
                 engine = plugins.make_object_store(PACKS_STORE if name in CLASSIC_STORES else name, options)
                 stack.callback(engine.close)
             stack.pop_all()
-        return engine
+        return adapted(engine)
 
     def erase(self, path: str, disk_class: str | None, in_use: Iterable[str]) -> None:
         """Makes the directory an empty disk without a label, after the checks that a store makes for a new disk.

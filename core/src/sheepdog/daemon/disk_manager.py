@@ -149,8 +149,7 @@ class DiskManager:
         return True
 
     def _can_do_without(self) -> bool:
-        """Checksums that core adds to an engine have files in the base directory, which it cannot open twice."""
-        return self._identity.outlives_disks and self._shards.store.checksums is None
+        return self._identity.outlives_disks and self._shards.store.abilities.reopens
 
     def _detach(self, failed: Collection[str] = ()) -> None:
         """From this call on, no request reaches a disk, and none waits for one."""

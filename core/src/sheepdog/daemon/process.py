@@ -43,7 +43,6 @@ from sheepdog.daemon.runtime.memory_watch import MemoryWatch
 from sheepdog.daemon.runtime.shortages import shortages
 from sheepdog.daemon.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
-from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.disk_identity import FileIdentity
 from sheepdog.daemon.storage.disk_survey import Survey, survey
 from sheepdog.daemon.storage.disk_watch import DiskWatch
@@ -179,7 +178,6 @@ async def _run_sheep(
     if config.vnode_mode is VnodeMode.DISK and store is not None:
         me = with_disks(me, store.weights())
     _log_pools(config)
-    _log_missing_extensions()
     silence_s = driver.silence_s or driver.detection_s
     async with executor, store_executor if may_outlive else nullcontext():
         services = Services(SystemClock(), SystemRandom(), executor, plugins.make_transport(config.transport))
@@ -274,20 +272,9 @@ def _open_store(bay: DiskBay, found: Survey, notes: FileNotes) -> LocalStore:
         found.awaited, identity.away = blamed(error, found.paths), True
     if bay.stores is None:
         logger.warning("the node runs without its disks, as a gateway and voter")
-        return LocalStore(AbsentStore())
+        return LocalStore.absent()
     identity.found |= losses_of(bay.stores, bay.storedir, accepted=identity.accepted)
     return bay.stores.first
-
-
-def _log_missing_extensions() -> None:
-    """pip hides what a build prints unless it fails, so this is where an operator learns of a failed compile."""
-    names = ["daemon.runtime._ring", "toolkit._block_sums", "encryption._xts"]
-    names += ["toolkit._open_files", "toolkit._stripes"]
-    if missing := [name.rpartition("._")[2] for name in names if find_spec(f"sheepdog.{name}") is None]:
-        logger.info(
-            "not compiled during installation, using slower Python code: %s; 'pip install -v' shows why",
-            ", ".join(missing),
-        )
 
 
 def _log_pools(config: SheepConfig) -> None:

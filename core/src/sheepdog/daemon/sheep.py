@@ -80,7 +80,6 @@ from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.daemon.scrub.unverified import UnverifiedShards
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.absent_store import AbsentStore
 from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.daemon.storage.disk_watch import DiskWatch
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -164,7 +163,7 @@ class SheepParts:
     front_ends: Sequence[FrontEnd] = ()
     listen: Sequence[str] = ()
     fixed_store: str | None = None
-    open_packs: Callable[[ObjectStore, bool], ObjectStore] | None = None  # takes over in a thin cluster
+    open_packs: Callable[[ObjectStore, bool], LocalStore] | None = None  # takes over in a thin cluster
     announcer: Announcer = field(default_factory=Announcer)
     notes: Notes = field(default_factory=Notes)
     supervisor: Supervisor = field(default_factory=Supervisor)
@@ -228,7 +227,7 @@ class Sheep:
         )
         inspector = Inspector(self.state, shards, self.peers, store_executor)
         stored = shards or Shards(  # to recovery, a gateway is a node whose disks never come
-            LocalStore(AbsentStore()), store_executor, self.batcher, clock, self.spawn, parts.notes, ShardObservers(),
+            LocalStore.absent(), store_executor, self.batcher, clock, self.spawn, parts.notes, ShardObservers(),
             durable=False,
         )  # fmt: skip
         shared = SharedState(
@@ -281,7 +280,7 @@ class Sheep:
             staging=self.recovery.make_staging(schemes, lambda: self.objects),
             gap=self.recovery.absent_data.gap,
             facts=[self._facts], before_shutdown=lambda: self.directories.generations.advance_all(),
-            absences=partial(AbsentObjects, shared, self.recovery.finder),
+            absences=partial(AbsentObjects, shared, self.state, self.placer, clock, self.recovery.finder),
         )  # fmt: skip
         options = ControlOptions(
             auto_vnodes=config.vnodes is None, version=config.version, hostname=config.hostname, witness=config.witness,

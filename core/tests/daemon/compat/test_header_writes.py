@@ -1,10 +1,10 @@
 """A classic client's write of an inode header applies to the present state, whatever others have done meanwhile."""
 
 import pytest
+from tests.support.simulation.virtual_time import VirtualClock
 
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import HEADER_BYTES, TAG_OFFSET, VDI_SIZE_OFFSET
-from sheepdog.testing.simulation.virtual_time import VirtualClock
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import VdiStateRequest
 from sheepdog.wire.results import Result

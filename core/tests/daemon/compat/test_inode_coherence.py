@@ -4,10 +4,10 @@ from contextlib import nullcontext
 
 import anyio
 import pytest
+from tests.support.simulation.virtual_time import VirtualClock
 
 from sheepdog.daemon.compat.classic_clients.inode_coherence import Coherence
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.simulation.virtual_time import VirtualClock
 
 from ..control.test_locks_and_attributes import (
     FRESH,

@@ -1,9 +1,10 @@
 """What the tests of checksums share: a store of real files with checksums in front, and half minutes that go by."""
 
+from tests.support.fakes.local_stores import checksummed
+
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit.filestore.store import FileStore, Layout
 
 KEY = ShardKey(data_oid(0x1234, 1))

@@ -48,7 +48,7 @@ class LossyFiles:
         for name in CALLS:
             monkeypatch.setattr(os, name, getattr(self, f"on_{name}"))
         monkeypatch.setattr(io, "exchange", self.on_exchange)
-        monkeypatch.setattr(io, "IN_C", False)  # large writes would go unseen
+        monkeypatch.setattr(io.native, "write_pieces", lambda *_: 0)  # large writes would go unseen
 
     # ---- the calls
 

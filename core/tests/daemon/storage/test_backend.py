@@ -6,18 +6,18 @@ import errno
 import os
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.admin.info import Info
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.backend import LocalBackend
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import Node, NodeId, VnodeMode
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import unpack_oids
@@ -55,7 +55,7 @@ def medium():
 @pytest.fixture
 async def backend(medium):
     """A store of three disks with some objects on each of them."""
-    store = LocalStore(MemoryStore(StoreOptions(DISKS), medium))
+    store = adapted(MemoryStore(StoreOptions(DISKS), medium))
     for oid in OIDS:
         store.create(ShardKey(oid), b"x" * 512, offset_bytes=0, size_bytes=512, sparse=False, durable=True)
     assert all(medium.disk(path).now for path in DISKS)
@@ -158,8 +158,8 @@ async def test_another_store(backend, tmp_path):
                 path.unlink()
 
     backend.store_names = ("plain", "database")
-    backend.store = LocalStore(Wiping(StoreOptions(DISKS), MemoryMedium()))
-    backend._make_store = lambda _: LocalStore(Database())
+    backend.store = adapted(Wiping(StoreOptions(DISKS), MemoryMedium()))
+    backend._make_store = lambda _: adapted(Database())
 
     await backend.switch("database")
 

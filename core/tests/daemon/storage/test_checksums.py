@@ -6,6 +6,8 @@ import random
 import threading
 
 import pytest
+from tests.support.fakes.local_stores import checksummed
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
@@ -13,8 +15,6 @@ from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.local_stores import checksummed
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit, content, get, get_stale, put
 from sheepdog.toolkit.filestore.store import FileStore
 
@@ -223,8 +223,8 @@ def test_bounded_memory(tmp_path):
         put(store, key, content(key.oid, SIZE))
         rest(store)
 
-    assert len(store.checksums._states) <= 100
-    assert store.checksums._table.memory_bytes <= 20_000
+    assert len(store.checked._states) <= 100
+    assert store.checked._table.memory_bytes <= 20_000
     for key in keys:
         assert store.verify(key, offset_bytes=0, length_bytes=SIZE).complete
 
@@ -242,7 +242,7 @@ def test_what_rests_makes_room(tmp_path):
         store.verify(key, offset_bytes=0, length_bytes=SIZE)
 
     assert store.verify(KEY, offset_bytes=0, length_bytes=SIZE) == (SIZE, True)
-    assert len(store.checksums._states) <= 20
+    assert len(store.checked._states) <= 20
 
 
 def test_many_busy_shards(tmp_path):
@@ -251,8 +251,8 @@ def test_many_busy_shards(tmp_path):
     keys = [ShardKey(data_oid(5, index)) for index in range(200)]
     for key in keys:
         put(store, key, content(key.oid, SIZE))
-        if store.checksums.crowded:
-            store.checksums.relieve()
+        if store.checked.reclaim_wanted:
+            store.checked.reclaim()
     for key in keys:  # those that only rest pass through, however many busy ones are older
         store.verify(key, offset_bytes=0, length_bytes=SIZE)
 
@@ -388,8 +388,8 @@ def test_ready(store):
     assert not store.ready(KEY)
     store.write(KEY, b"x", offset_bytes=0, durable=False)
     assert store.ready(KEY)
-    with store.checksums._table.lock:
-        store.checksums._table.forget(KEY)
+    with store.checked._table.lock:
+        store.checked._table.forget(KEY)
     assert not store.ready(KEY)
 
 
@@ -452,3 +452,19 @@ def test_one_change_at_a_time(tmp_path, monkeypatch):
 
     with pytest.raises(AssertionError, match="two changes of one shard"):
         store.write(KEY, bytes(BLOCK), offset_bytes=0, durable=False)
+
+
+def test_a_large_read_among_writes(store, monkeypatch):
+    """It ends although a write comes during each read of that size, as with a guest that keeps writing."""
+    size, read, count = 1 << 20, store.engine.read_into, iter(range(1, 1000))
+    put(store, KEY, bytes(size))
+
+    def overlapped(key, buffer, *, offset_bytes):
+        found = read(key, buffer, offset_bytes=offset_bytes)
+        if len(buffer) == size:
+            store.write(KEY, content(next(count), BLOCK), offset_bytes=0, durable=False)
+        return found
+
+    monkeypatch.setattr(store.engine, "read_into", overlapped)
+
+    assert get(store, KEY) == content(1, BLOCK).ljust(size, b"\0")

@@ -6,12 +6,12 @@ import random
 import threading
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import JournalFile, file_paths, replay
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreFull
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import KEY, OTHER, get, put
 from sheepdog_store_plain import sheepdog_object_store as plain_store

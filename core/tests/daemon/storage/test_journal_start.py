@@ -8,6 +8,8 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
+from tests.support.vectors import store_facts, store_files
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import JournalConfig, SheepConfig
@@ -16,9 +18,7 @@ from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, Lef
 from sheepdog.daemon.storage.opening import start_journal
 from sheepdog.errors import ConfigError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store_tools import KEY, get, put
-from sheepdog.testing.vectors import store_facts, store_files
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store
 

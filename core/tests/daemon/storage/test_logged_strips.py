@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import SheepConfig
@@ -29,7 +30,6 @@ from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind
 from sheepdog.model.node import NodeId
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.store import StoreKit, get
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
@@ -26,7 +27,6 @@ from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import scan
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.testing.kits.cluster import kit_node
 from sheepdog.testing.kits.store import get
 from sheepdog.toolkit.records import pack_record
@@ -74,7 +74,7 @@ class Host:
 
     def write(self):
         self.start().first.create(KEY, DATA, offset_bytes=0, size_bytes=len(DATA), sparse=True, durable=True)
-        if (log := self.stores.first.small_writes) is not None:
+        if (log := self.stores.first.log) is not None:
             log.meet_primary(1, 0)  # as before the first erasure-coded write
         record = self.identity.record
         self.identity.save(replace(record, ctime=CONFIG.ctime, generation=record.generation + 1, epoch=1))
@@ -152,7 +152,7 @@ def test_damaged_log_of_the_only_storage_node(host, name):
     (host.base / "sheepdog-accept").touch()
     assert host.start().is_outdated and get(host.stores.first, KEY) == DATA
 
-    host.stores.first.integrity.clear_outdated()  # the node serves
+    host.stores.first.abilities.integrity.clear_outdated()  # the node serves
     host.stop()
     (host.base / "sheepdog-accept").unlink()
     assert not host.start().is_outdated
@@ -170,7 +170,7 @@ def test_older_copies_of_all_files_of_the_log(host, log):
     if log == "journal_file":
         host.stores.first.write(KEY, DATA, offset_bytes=0, durable=True)
     else:
-        host.stores.first.small_writes.meet_primary(2, 0)
+        host.stores.first.log.meet_primary(2, 0)
     host.crash()
     for path, content in older.items():
         path.write_bytes(content)
@@ -307,7 +307,7 @@ def crashed_with_old_ends(host, log):
     if log == "journal_file":
         host.stores.first.write(KEY, DATA, offset_bytes=0, durable=True)
     else:
-        host.stores.first.small_writes.meet_primary(2, 0)
+        host.stores.first.log.meet_primary(2, 0)
     host.crash()
     (host.base / f"{log}.end").write_bytes(end)
     os.setxattr(host.base, f"user.sheepdog.{log}.end", end)
@@ -377,7 +377,7 @@ def test_a_write_error_at_the_start(host, monkeypatch):
         patch.setattr(JournalFile, "append", failing)
         host.start()
 
-    assert 1 in host.start().first.small_writes.undo_left.marks and not host.stores.is_outdated
+    assert 1 in host.start().first.log.undo_left.marks and not host.stores.is_outdated
     host.stop()
 
 

@@ -5,9 +5,9 @@ import os
 import threading
 
 import pytest
+from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog.errors import StoreDeviceError
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.toolkit.reserve import NoteFile
 
 

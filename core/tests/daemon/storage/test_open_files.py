@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store_tools import get, put
 from sheepdog.toolkit.filestore import open_files as filestore_open
 from sheepdog.toolkit.filestore import store as filestore
@@ -36,8 +36,6 @@ def disk(tmp_path):
 @pytest.fixture
 def make(tmp_path, disk):
     """``make()``: a store in which ``KEY`` has ``OLD``, and is open for reading and for writing."""
-    if not filestore_open.IN_C:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("core was installed without a C compiler")
 
     def make(kind=filestore.FileStore):
         files = ChecksumFiles(str(tmp_path), durable=False, boot_id="b", started_ns=0)
@@ -88,17 +86,6 @@ def test_nothing_is_opened_again(store, monkeypatch):
     assert get(store, KEY) == NEW
 
 
-def test_without_extension(make, disk, monkeypatch):
-    """Files are opened for each request then."""
-    monkeypatch.setattr(filestore_open, "IN_C", False)
-    monkeypatch.setattr(filestore, "IN_C", False)
-    store = make()
-    write(store, NEW)
-    assert read(store) == NEW
-    store.sync([KEY])
-    assert not open_below(disk)
-
-
 def test_derived_store_sees_every_write(make):
     """A plugin that builds on the file store is not passed by."""
     seen = []
@@ -117,7 +104,7 @@ def test_several_blocks_have_their_sums(store):
     put(store, KEY, bytes(6 * BLOCK))
     write(store, OLD)
     data = os.urandom(4 * BLOCK)
-    assert store.checksums.write_blocks(KEY, data, BLOCK)
+    assert store.checked.write_blocks(KEY, data, BLOCK)
     assert get(store, KEY) == OLD + data + bytes(BLOCK)
     flip(store, KEY, 5 * BLOCK - 1)
     with pytest.raises(ShardCorrupt):
@@ -177,8 +164,6 @@ def test_loss_shows_at_the_next_call(store, disk, accident, expected):
 
 def test_writes_that_share_a_look(tmp_path):
     """In a directory that has long been at rest one look serves them all; what happens to a name shows at the next."""
-    if not filestore_open.IN_C:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("core was installed without a C compiler")
     accidents = {
         "removed": lambda path: path.unlink(),
         "replaced": lambda path: path.with_name("other").rename(path),
@@ -216,12 +201,12 @@ def test_writes_that_share_a_look(tmp_path):
 
 def test_directory_that_has_just_changed(store, disk):
     """Its time may not show the next change, so each write looks for itself."""
-    look = new_path_cache()
-    assert store.checksums.write_blocks(KEY, NEW, 0, look)
+    store.abilities.follow_passes(lambda end: None)  # one pass that does not end
+    assert store.checked.write_blocks(KEY, NEW, 0) and store.checked.write_blocks(KEY, NEW, 0)
     (disk / file_name(KEY)).unlink()
 
     with pytest.raises(ObjectNotFound):
-        store.checksums.write_blocks(KEY, NEW, 0, look)
+        store.checked.write_blocks(KEY, NEW, 0)
 
 
 def test_write_that_ends_half_way(store):

@@ -12,6 +12,7 @@ import shutil
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import StoreOptions
@@ -20,7 +21,6 @@ from sheepdog.daemon.storage.journal import Journal
 from sheepdog.daemon.storage.journal_files import replay
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store as plain
 from sheepdog_store_tree import sheepdog_object_store as tree
@@ -66,16 +66,16 @@ class Machines:
         self.stores.append(store)
         if not self._journal:
             return store
-        store.checksums.distrust = True
+        store.checked._table.distrust = True
         if self._journal == "log":
             log = SmallWriteLog(str(directory), synced=True, size_bytes=1 << 18)
             log.replay(store, block_size_shift=22)
-            store.checksums.distrust = False
+            store.checked._table.distrust = False
             log.begin()
             self.logs.append(log)
             return with_small_writes(store, log)
         replay(str(directory), store, block_size_shift=22)
-        store.checksums.distrust = False
+        store.checked._table.distrust = False
         self.journals.append(Journal(str(directory), 1 << 20))
         return with_journal(store, self.journals[-1])
 

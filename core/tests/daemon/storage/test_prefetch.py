@@ -37,7 +37,7 @@ class Reader:
         self.store = store = open_store(tmp_path)
         self.path = tmp_path / "disk" / file_name(KEY)
         put(store, KEY, DATA)
-        attempt, submit = store.checksums.try_read_into, executor.submit
+        attempt, submit = store.checked.try_read_into, executor.submit
         if attempt(KEY, memoryview(bytearray(BLOCK)), offset_bytes=0) is None:
             pytest.skip("this file system has no RWF_NOWAIT")
         self.misses, self.on_threads = 0, 0
@@ -50,7 +50,7 @@ class Reader:
             self.on_threads += 1
             submit(work, done)
 
-        monkeypatch.setattr(store.checksums, "try_read_into", try_read_into)
+        monkeypatch.setattr(store.checked, "try_read_into", try_read_into)
         monkeypatch.setattr(executor, "submit", counted)
         self.shards = Shards(store, executor, Batcher(), SystemClock(), None, Notes(), ShardObservers(), durable=True)
 

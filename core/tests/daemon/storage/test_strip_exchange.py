@@ -13,6 +13,7 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
@@ -28,7 +29,6 @@ from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit.filestore import io
 from sheepdog.toolkit.filestore import spares as filestore_spares
 from sheepdog.toolkit.filestore.digest import DIGEST_ATTRIBUTE, DIGEST_OF_ATTRIBUTE
@@ -56,8 +56,8 @@ class Sheep:
         (directory / "obj").mkdir(parents=True, exist_ok=True)
         self.files = make_store(StoreOptions((str(directory / "obj"),)))
         inner = checksummed(self.files, ChecksumFiles(str(directory), durable=synced, boot_id=boot))
-        if inner.checksums is not None:
-            inner.checksums.distrust = True
+        if not inner.abilities.reopens:
+            inner.checked._table.distrust = True
         self.log = SmallWriteLog(str(directory), synced=synced, size_bytes=LOG_BYTES)
         if journal:
             left = Left()
@@ -68,8 +68,8 @@ class Sheep:
             self.log.replay(inner, block_size_shift=22)
             self.log.begin()
             self.store = with_small_writes(inner, self.log)
-        if inner.checksums is not None:
-            inner.checksums.distrust = False
+        if not inner.abilities.reopens:
+            inner.checked._table.distrust = False
         self.inner = inner
         self.records = self.store.log.undo_left.records
 

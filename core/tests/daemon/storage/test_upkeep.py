@@ -20,7 +20,7 @@ class Inline:
 
 @pytest.fixture
 def shards():
-    return Mock(store=SimpleNamespace(upkeep=Mock(), checksums=None, commits=None))
+    return Mock(store=SimpleNamespace(upkeep=Mock()))
 
 
 @asynccontextmanager
@@ -37,7 +37,7 @@ def run(scenario):
 
 def test_one_step_of_a_reclaim_at_a_time(shards):
     """The next step follows also after an error, and none when the engine wants no more."""
-    engine = shards.store.commits = SimpleNamespace(reclaim_wanted=True, reclaim=object())
+    engine = shards.store.checked = SimpleNamespace(reclaim_wanted=True, reclaim=object())
 
     async def scenario():
         upkeep = Upkeep(shards, Inline())
@@ -56,7 +56,7 @@ def test_one_step_of_a_reclaim_at_a_time(shards):
 
 def test_upkeep_follows_a_new_store(shards):
     """It runs once in each period, on the store that the node has by then."""
-    first, second = shards.store, SimpleNamespace(upkeep=Mock(), checksums=None, commits=None)
+    first, second = shards.store, SimpleNamespace(upkeep=Mock())
 
     async def scenario():
         async with running(shards):
@@ -67,23 +67,6 @@ def test_upkeep_follows_a_new_store(shards):
     run(scenario)
 
     assert (first.upkeep.call_count, second.upkeep.call_count) == (2, 1)
-
-
-def test_crowded_checksums_are_saved_early(shards):
-    """Each tick relieves them, and that does not put off the regular upkeep."""
-    checksums = shards.store.checksums = SimpleNamespace(crowded=False, relieve=Mock())
-
-    async def scenario():
-        async with running(shards) as upkeep:
-            for checksums.crowded in (False, True, True, False):
-                upkeep.tick()
-                await trio.sleep(0.2 * UPKEEP_S)
-            assert (checksums.relieve.call_count, shards.store.upkeep.call_count) == (2, 0)
-            await trio.sleep(0.3 * UPKEEP_S)
-
-    run(scenario)
-
-    assert (checksums.relieve.call_count, shards.store.upkeep.call_count) == (2, 1)
 
 
 def test_errors_do_not_end_the_upkeep(shards, caplog):

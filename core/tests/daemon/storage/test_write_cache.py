@@ -1,18 +1,18 @@
 """The write cache of one node, with worker threads that run only when the test says so."""
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.recovery.records.notes import INTENTS_FILE, FileNotes, Notes
 from sheepdog.daemon.runtime.batcher import Batcher
 from sheepdog.daemon.runtime.clock import SystemClock
 from sheepdog.daemon.storage import write_cache
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.shard_queues import ShardObservers
 from sheepdog.daemon.storage.shards import Shards
 from sheepdog.daemon.storage.write_cache import DIRTY_S, IDLE_S, WriteCache
 from sheepdog.errors import StoreBusy, StoreError
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 
 ONE, TWO = ShardKey(1, REPLICA), ShardKey(2, REPLICA)
 
@@ -35,7 +35,7 @@ class Node:
         self.notes = FileNotes(str(self.base))
         self.store = MemoryStore(StoreOptions(("/disk",)), self.medium)
         shards = Shards(
-            LocalStore(self.store),
+            adapted(self.store),
             self,
             Batcher(),
             SystemClock(),

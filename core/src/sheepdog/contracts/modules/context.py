@@ -70,7 +70,7 @@ class ModuleContext(Protocol):
     member: Member
     tenants: Tenants
     overview: Overview
-    """The state and the health of the whole cluster, as front ends get them (since API 1.5)."""
+    """The state and the health of the whole cluster, as front ends get them."""
 
     @overload
     def table(self, name: str, kind: TextFormat[R], *, essential: bool = False) -> TextTable[R]: ...
@@ -81,7 +81,7 @@ class ModuleContext(Protocol):
     def table(self, name: str, kind: type[T] | TextFormat[R], *, essential: bool = False) -> Table[T] | TextTable[R]:
         """Declares a table of this module, and returns it.
 
-        :param name: if it starts with ``secret-``, no command of core returns the texts of the rows (since API 1.5).
+        :param name: if it starts with ``secret-``, no command of core returns the texts of the rows.
         :param kind: a dataclass, which is stored as JSON, and each change of which wakes the job runner; or a format.
         :param essential: its rows may use the reserve, so that the operator can still act when the settings are full.
         """
@@ -100,7 +100,7 @@ class ModuleContext(Protocol):
         """Adds the keys of ``await facts()`` to this node's health reports."""
 
     def before_stop(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Awaits ``work()`` when an operator stops this node, while it is still a member (since API 1.5).
+        """Awaits ``work()`` when an operator stops this node, while it is still a member.
 
         Guests wait meanwhile, so the node cancels it after half a second.
         """

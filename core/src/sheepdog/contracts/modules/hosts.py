@@ -76,10 +76,10 @@ class Member(Protocol):
 
     @property
     def grace_s(self) -> float:
-        """How long its recovery waits for a host that has left (since API 1.5)."""
+        """How long its recovery waits for a host that has left."""
 
     async def reports(self, only: Collection[str] | None = None) -> dict[str, Answer]:
-        """The health reports of the nodes that answer within 5 s, by ``address:port`` (since API 1.5).
+        """The health reports of the nodes that answer within 5 s, by ``address:port``.
 
         It asks this node, the members and the nodes of the last epoch, or ``only`` those of them. It needs no quorum.
         """

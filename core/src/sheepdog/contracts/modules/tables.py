@@ -26,7 +26,7 @@ class Tables(Protocol):
         """The text of one row."""
 
     def stored(self, subject: str) -> dict[bytes, str]:
-        """The texts in this node's own copy, which it has also before it finds the cluster (since API 1.5)."""
+        """The texts in this node's own copy, which it has also before it finds the cluster."""
 
     def follow(self, subject: str, changed: Callable[[bytes | None], None]) -> None:
         """Calls ``changed(name)`` when that row changes, and ``changed(None)`` when all rows may have changed."""
@@ -168,7 +168,7 @@ class TextTable(Generic[R]):
         return [(key, record) for key in self.rows if (record := self.get(key)) is not None]
 
     def stored(self) -> list[tuple[bytes, R]]:
-        """As ``items``, from this node's own copy, which may be outdated. It scans all tables (since API 1.5)."""
+        """As ``items``, from this node's own copy, which may be outdated. It scans all tables."""
         texts, prefix = self._tables.stored(self.subject), self.prefix
         records = ((name, self._format.unpack(text)) for name, text in texts.items() if name.startswith(prefix))
         return [(name.removeprefix(prefix), record) for name, record in records if record is not None]

@@ -95,7 +95,7 @@ class Access:
         self._policy.revoke(stored.revoked)
         self._transport.enforce(self._policy)
         proof = self._transport.proof
-        enforces = type(self._transport).enforce is not Transport.enforce  # a transport for API 1.1 does not
+        enforces = type(self._transport).enforce is not Transport.enforce  # the method is optional
         self._authenticates = enforces and proof is not None and proof.needed
         if config.sockets_only and not self._authenticates:
             raise ConfigError(f"{NEEDS_TLS}: add --transport tls:cert=FILE, or omit --local-access socket")

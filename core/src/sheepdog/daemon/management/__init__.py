@@ -3,5 +3,5 @@
 ``listing`` describes volumes and snapshots, ``creation`` makes and grows them, and ``status`` reports nodes, health and
 jobs. Every command passes ``tenants``, which applies the ``terms`` of a scope, and its quota from ``holdings``.
 ``channel`` lets front ends send commands without a connection, and ``orders`` offers them the interface of
-API 1.1 on top. ``control.Control`` constructs all of them.
+``Orders`` on top. ``control.Control`` constructs all of them.
 """

@@ -1,4 +1,4 @@
-"""``Orders``, the interface of API 1.1 that the web page and the schedules use, on top of the management API."""
+"""``Orders``, the interface that the web page and the schedules use, on top of the management API."""
 
 from __future__ import annotations
 

@@ -82,8 +82,8 @@ class BatchDecoder:
         gateway, opcode, epoch = self._gateway, view[start + OPCODE_AT], self._state.epoch
         of_client, shards, placer = opcode == READ_OBJ, gateway.shards, gateway.placer
         may_hold, timing = (self._dispatcher.may_hold, self._stats.loads) if of_client else (None, None)
-        is_open = shards is not None and not (shards.gate or shards.withholds or shards.store.locate)
-        read = shards.store.try_read_into if shards is not None and is_open else None
+        is_open = shards is not None and not (shards.gate or shards.withholds or shards.store.abilities.locate)
+        read = shards.store.checked.try_read_into if shards is not None and is_open else None
         stats, plain = self._stats.gateway if of_client else self._stats.peer, placer.plain()
         responses: list[Buffer] = []
         first, total = start, 0

@@ -28,7 +28,6 @@ from sheepdog.daemon.state import OK, SheepState
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
 from sheepdog.daemon.storage.shards import INLINE_BYTES_MAX, Shards
 from sheepdog.daemon.storage.write_cache import WriteCache
-from sheepdog.toolkit.filestore.open_files import new_path_cache
 from sheepdog.wire.extensions import FORWARD_WRITE
 from sheepdog.wire.header import Response
 from sheepdog.wire.opcodes import Op
@@ -156,8 +155,7 @@ class Primary:
         :param fetched: the local replicas were missing, and have just been fetched.
         """
         state, divergent, queues = self._state, self.divergent, self.queues
-        file_check = new_path_cache() if len(batch) > 1 else None
-        lone = file_check is None and not queued and not divergent.in_flight
+        lone = len(batch) == 1 and not queued and not divergent.in_flight
         for write in batch:
             oid, offset, data, placement, done = write.oid, write.offset, write.data, write.placement, write.applied
             shards, key = self._shards if placement.local else None, placement.replica
@@ -183,7 +181,7 @@ class Primary:
             if overlapped:
                 done = partial(_after_overlap, placement, done)
             fan = FanOut(state, divergent, oid, len(placement.replica_nodes), done, None if queued else queues)
-            result = 0 if shards is None else None if overlapped else shards.try_write(key, offset, data, file_check)
+            result = 0 if shards is None else None if overlapped else shards.try_write(key, offset, data)
             if result is None and self.recovery.has_no_room(key):
                 result = (
                     Result.NO_OBJ

@@ -22,7 +22,6 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.state import SheepState
 from sheepdog.daemon.storage.shards import Done, Shards
 from sheepdog.daemon.storage.write_cache import WriteCache
-from sheepdog.toolkit.filestore.open_files import new_path_cache
 from sheepdog.wire.peer_messages import ReplicaDiscard
 from sheepdog.wire.results import Result
 
@@ -68,11 +67,10 @@ class Replica:
         """
         shards, held = self._shards, self._held
         self._note(connection, batch)
-        file_check = new_path_cache() if len(batch) > 1 else None
         made: list[int] = []
         keys: list[ShardKey] = []  # of the writes that wait for a flush
         for id_, key, offset, data, _, _ in batch:
-            result = None if held and key in held else shards.try_write(key, offset, data, file_check)
+            result = None if held and key in held else shards.try_write(key, offset, data)
             if result == 0:
                 made.append(id_)
                 if not (cached and self._cache.accepts(key[0]) and self._cache.add(key, offset, data)):

@@ -517,7 +517,7 @@ def _restore_range(store: LocalStore, key: ShardKey, offset: int, old: memoryvie
             raise
         store.discard(key, offset_bytes=offset, length_bytes=len(old), durable=durable)
         return
-    if store.checksummed is not None and not store.reserved(key):
+    if store.abilities.is_thin and not store.reserved(key):
         bounds = [0, *chain.from_iterable(nonzero_runs(old, offset)), len(old)]
         for begin, end in zip(bounds[::2], bounds[1::2], strict=True):
             if end - begin >= BLOCK_BYTES:

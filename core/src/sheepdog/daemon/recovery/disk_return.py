@@ -7,12 +7,11 @@ those epochs. Recovery then finds them like those of a host that returns. The me
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 
-from sheepdog.contracts.store import ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import OrderedCommits
+from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.objects.striped_undo import put_back
 from sheepdog.daemon.storage import journal_files
@@ -32,11 +31,11 @@ logger = logging.getLogger(__name__)
 class DiskReturn:
     """The steps for the disks of one node, in their order. Each may be repeated after a crash.
 
-    :param _open_alone: opens an engine on one disk that is not in use.
+    :param _open_alone: opens a store without a log on one disk that is not in use.
     """
 
     _config: SheepConfig
-    _open_alone: Callable[[str, DiskRecord], ObjectStore]
+    _open_alone: Callable[[str, DiskRecord], LocalStore]
 
     def __post_init__(self) -> None:
         self.logs = AbsentLogs(self._config.base)
@@ -84,12 +83,11 @@ class DiskReturn:
         """
         drop_cache(path)
         entries = self.logs.entries(disk.id)
-        with self._opened(path, disk) as store:
-            engine = store.engine
-            if entries and isinstance(engine, OrderedCommits):
-                with engine.replaying():
-                    engine.integrity.repairing(lambda: journal_files.apply(entries, store))
-                engine.confirm_synced()
+        with closing(self._open_alone(path, disk)) as store:
+            if entries and store.abilities.is_thin and (integrity := store.abilities.integrity) is not None:
+                with store.checked.replaying():
+                    integrity.repairing(lambda: journal_files.apply(entries, store))
+                store.checked.confirm_synced()
                 self.logs.keep(disk.id, [])  # a second replay could undo a rollback
             return list(store.keys()), entries is not None or not disk.lacks_log
 
@@ -98,7 +96,7 @@ class DiskReturn:
 
         :raises SheepdogError: some may still be live.
         """
-        with self._opened(path, disk) as store:
+        with closing(self._open_alone(path, disk)) as store:
             for key, epoch in epochs.items():
                 store.retire(key, epoch)
             store.sync_stale()
@@ -109,20 +107,12 @@ class DiskReturn:
         :raises SheepdogError: some may still be due.
         """
         if records := self.logs.rollbacks(disk.id):
-            with self._opened(path, disk) as store:
+            with closing(self._open_alone(path, disk)) as store:
                 store.finish_exchanges((), [(one.key, one.exchange.old) for one in records if one.exchange])
                 for record in records:
                     if _has_change(store, record):
                         logger.info("oid=%016x: rolling back a write on the disk %s", record.key.oid, path)
                         put_back(store, record, True, has_kept=True)
-
-    @contextmanager
-    def _opened(self, path: str, disk: DiskRecord) -> Iterator[LocalStore]:
-        engine = self._open_alone(path, disk)
-        try:
-            yield LocalStore(engine)
-        finally:
-            engine.close()
 
 
 def _has_change(store: LocalStore, record: Record) -> bool:

@@ -66,7 +66,7 @@ class DamageWatch:
 
     @property
     def _integrity(self) -> Integrity | None:
-        return None if self._shards is None or self._state.lacks_disks else self._shards.store.integrity
+        return None if self._shards is None or self._state.lacks_disks else self._shards.store.abilities.integrity
 
     @property
     def is_unassessed(self) -> bool:

@@ -273,7 +273,7 @@ class Scrubber:
         while True:
             await anyio.sleep(pause_s)
             await self._calm()
-            if (now := (self._shards.store, self._shards.store.checksum_losses)) != seen:
+            if (now := (self._shards.store, self._shards.store.checked.checksum_losses)) != seen:
                 seen = now
                 await self._catch_up()
 
@@ -284,7 +284,7 @@ class Scrubber:
 
         def look_up() -> _Keys:
             found = _Keys()
-            for key in store.unknown_keys():
+            for key in store.checked.unknown_keys():
                 found.add(key)
             return found
 

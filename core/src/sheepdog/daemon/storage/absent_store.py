@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from sheepdog.contracts.store import DiskInfo, ObjectStore
+from sheepdog.contracts.store import DiskInfo
+from sheepdog.daemon.storage.declining import DecliningStore
 from sheepdog.errors import StoreDeviceError
 
 
@@ -15,7 +16,7 @@ class StoreAbsent(StoreDeviceError):
         super().__init__("this node runs without its disks")
 
 
-class AbsentStore(ObjectStore):
+class AbsentStore(DecliningStore):
     """Refuses every call. An empty answer or a flush that succeeds would pass for a fact about the real store."""
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
@@ -23,7 +24,7 @@ class AbsentStore(ObjectStore):
 
     create = write = read_into = remove = exists = size = keys = stale_keys = digest = _refuse
     retire = revive = read_stale_into = stale_size = purge_stale = drop_stale = sync_stale = _refuse
-    wipe = sync = usage = receive = relocate = release = _refuse
+    wipe = sync = usage = receive = relocate = release = read_unverified = create_batch = _refuse
 
     def disks(self) -> tuple[DiskInfo, ...]:
         return ()

@@ -13,7 +13,6 @@ from anyio.lowlevel import checkpoint
 
 from sheepdog.contracts.services import Executor
 from sheepdog.contracts.store import ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import BlockSharing, DiskPlacement
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.interfaces import Lifecycle, Recovery, StoreDirectory
 from sheepdog.daemon.requests.stats import Stats
@@ -80,7 +79,7 @@ class LocalBackend:
         identity: Identity,
         disks_changed: Callable[[], None],
         named_classes: Sequence[tuple[str, str]] = (),
-        open_packs: Callable[[ObjectStore, bool], ObjectStore] | None = None,
+        open_packs: Callable[[ObjectStore, bool], LocalStore] | None = None,
         store_executor: Executor | None = None,
         outlives_disks: bool = False,
     ) -> None:
@@ -91,7 +90,7 @@ class LocalBackend:
         :param identity: remembers over a restart which disks are in use.
         :param disks_changed: called on the event loop when a disk came or went.
         :param named_classes: as ``SheepConfig.disk_classes``.
-        :param open_packs: opens the engine that takes over from a classic one. It is told whether that one is in use.
+        :param open_packs: opens the store that takes over from a classic engine, which may be in use (``True``).
             Without it, the node never replaces its engine.
         """
         self.storedir = storedir
@@ -136,9 +135,9 @@ class LocalBackend:
     def _set_classes(self, classes: Mapping[str, str]) -> None:
         """Publishes the engine's abilities. Without ``DiskPlacement``, all disks must have one class."""
         self._classes = classes
-        engine = None if self.store is None else self.store.engine
-        self._state.store_shares = None if engine is None else isinstance(engine, BlockSharing)
-        usable = isinstance(engine, DiskPlacement) or len({classes.get(path) for path in self._paths}) == 1
+        able = None if self.store is None else self.store.abilities
+        self._state.store_shares = None if able is None else able.shares_blocks
+        usable = (able is not None and able.choose_disks) or len({classes.get(path) for path in self._paths}) == 1
         self._state.disk_classes = {path: name for path, name in classes.items() if name and usable}
 
     def paths(self) -> Sequence[str]:
@@ -173,9 +172,9 @@ class LocalBackend:
             old.wipe()  # erases the disks, including what the other store has just created there
             old.close()
             new = self._make_store(name)
-            new.follow(self._state, self._state.disks_for)
             if open_packs is not None:
-                new.convert(open_packs(new.engine, False), empty=True)
+                new = open_packs(new.engine, False)
+            new.follow(self._state, self._state.disks_for)
             new.wipe()
             return new
 
@@ -203,13 +202,13 @@ class LocalBackend:
             if store.converted or not self._state.thin or self.store_name not in CLASSIC_STORES:
                 return
             try:
-                engine = await self.executor.run(partial(self._open_packs, store.engine, True))
+                new = await self.executor.run(partial(self._open_packs, store.engine, True))
             except (PluginError, ConfigError) as error:
                 logger.error("the cluster is thin, and this sheep cannot open its packs: %s", error)
                 self._lifecycle.stop(1, "no store for a thin cluster, going down")
                 return
             assert shards is not None, "a sheep with a store has shards"
-            store.convert(engine)
+            store.convert(new)
             shards.replace(store)
             self._set_classes(self._classes)
             self.disks_changed()  # the disks may have several classes now

@@ -24,7 +24,7 @@ class GroupCommits:
     def __init__(
         self,
         store: Callable[[], LocalStore],
-        before: Callable[[bool], None],
+        before: Callable[[], None],
         failed: Callable[[Exception], int],
         executor: Executor,
         batcher: Batcher,
@@ -32,7 +32,7 @@ class GroupCommits:
         spawn: Callable[[AsyncFunction], None],
     ) -> None:
         """
-        :param before: runs first on the thread of each commit, and is told whether it creates shards.
+        :param before: runs first on the thread of each commit.
         :param failed: handles an error of the store, and gives its result code.
         """
         self._store = store
@@ -70,7 +70,7 @@ class GroupCommits:
         creations, self._creations = self._creations, []
         created: list[tuple[Exception | None, Any]] = []
         keys, store = tuple(dict.fromkeys(written)), self._store()
-        groups = store.flush_groups(keys)
+        groups = store.replicas.by_disk(keys)
         count = len(groups)
         results: list[int] = []
 
@@ -90,7 +90,7 @@ class GroupCommits:
             assert not forgotten, f"no commit has followed try_write of {sorted(forgotten)}"
 
         def prepare() -> None:
-            self._before(bool(creations))
+            self._before()
             for work, _ in creations:
                 try:
                     created.append((None, work()))

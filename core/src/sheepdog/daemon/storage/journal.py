@@ -31,7 +31,7 @@ from itertools import chain
 from typing import TypeAlias
 
 from sheepdog.contracts.store import Buffer, ShardKey
-from sheepdog.daemon.storage.journal_files import JOURNAL, TAIL_ENTRIES, JournalFile, Left, file_paths
+from sheepdog.daemon.storage.journal_files import JOURNAL, JournalFile, Left, file_paths
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory, pack_known
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreError
@@ -65,7 +65,6 @@ class Journal:
         name: str = JOURNAL,
         synced: bool = True,
         left: Left | None = None,
-        flush_marks: Callable[[], None] = lambda: None,
         ends: LogEnds | None = None,
     ) -> None:
         """Creates both files, empty except for the undo state in ``left``.
@@ -73,7 +72,6 @@ class Journal:
         :param name: the common beginning of the files' names.
         :param synced: entries survive power loss. Otherwise they survive only the end of the process.
         :param left: the state that the replay of the same files has found.
-        :param flush_marks: makes recovery's marks durable.
         :param ends: the record of how far the files reach.
         :raises ConfigError: the directory is missing or has no space for them, or its disk fails.
         """
@@ -106,8 +104,6 @@ class Journal:
         self._durable = 0  # entries up to this number are on stable storage
         self._flush_store: Callable[[Iterable[ShardKey]], None] = lambda _: None
         self._write_out: WriteOut | None = None
-        self._flush_marks = flush_marks
-        self._marked = self._number  # the marks of the entries up to this one are flushed
         paths = file_paths(directory, name)
         zeroed = name == JOURNAL  # the original may replay this journal
         self._files = [JournalFile(paths[left.first], size_bytes // 2, synced=synced, zeroed=zeroed)]
@@ -332,7 +328,6 @@ class Journal:
                 try:
                     if self._broken is not None:
                         raise self._broken
-                    self._limit_tail(batch)
                     if self._write(batch):
                         return True
                 except OSError as error:
@@ -360,17 +355,6 @@ class Journal:
                 return usable and self._files[self._active].room_for(length)
         finally:
             self._io.release()
-
-    def _limit_tail(self, batch: list[JournalEntry]) -> None:
-        """Flushes recovery's marks, because a replay restores only those of the last ``TAIL_ENTRIES`` entries."""
-        if batch and batch[-1].number - self._marked > TAIL_ENTRIES:
-            try:
-                self._flush_marks()
-            except StoreError:
-                with self._lock:
-                    self._pending[:0] = (replace(entry, data=bytes(entry.data)) for entry in batch)
-                raise
-            self._marked = batch[-1].number
 
     def _write(self, batch: list[JournalEntry]) -> bool:
         """Writes the entries. Returns False if some are pending again because both files are full."""

@@ -14,21 +14,21 @@ from functools import partial
 from typing import TypeAlias
 
 from sheepdog.contracts.store import ObjectStore, StoreOptions
-from sheepdog.contracts.store_interfaces import ChecksummedStore, OrderedCommits
+from sheepdog.contracts.store_interfaces import Integrity
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.compat.object_store.checksums import Checksums
 from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.compat.object_store.replica_log import SmallWrites
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.storage import journal_files
-from sheepdog.daemon.storage.block_sums import IN_C
 from sheepdog.daemon.storage.disk_survey import outlives_disks
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal
 from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.daemon.storage.log_ends import LogDamaged, LogEnds
 from sheepdog.daemon.storage.manifest import is_only_storage_node, note_journal_place
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
 from sheepdog.daemon.storage.storedir import StoreDirectory, same_device, usable_disks
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
@@ -73,7 +73,6 @@ class LocalStores:
         :param before_loss: as in ``StoreOptions``, and so are ``log_torn`` and ``has_marks``.
         :raises ConfigError: the disks cannot be used, a log cannot be read, or ``before_loss`` has refused.
         """
-        logger.debug("checksums of multiple blocks are computed %s", "in C" if IN_C else "by xxhash")
         by_disk = config.vnode_mode is VnodeMode.DISK
         self._small_writes = small_writes = SmallWriteLog(config.base, synced=not config.nosync)
         self._disks = disks = usable_disks(config.disks, config.base)
@@ -101,32 +100,29 @@ class LocalStores:
         replacing = disk_config is None or not disk_config.ctime
         store = self._open(store_name, replacing=replacing)
         if self._needs_packs(store_name, thin=thin, replacing=replacing):
-            store.convert(self._open_packs(store.engine, replacing=replacing, converting=not thin))
-        engine = store.commits
-        if store.direct is not None:
-            mark(sorted(store.direct.unmarked()))
-            files.begin_import()
+            self._latest = store = self._open_packs(store.engine, replacing=replacing, converting=not thin)
+        if store.abilities.tells_bad_blocks:
+            mark(sorted(store.checked.unmarked()))
             if files.was_removed:
                 if not replacing:
                     logger.warning("%s/sums is missing; the node discards the checksums of its disks", config.base)
-                store.direct.forget_checksums()
+                store.checked.forget_checksums()
+            if files.in_use and not store.checked.imports_checksums:
+                files.renew()
+                files.end_if_unused()
         self._journal_ends = LogEnds(
             _journal_directory(config), JOURNAL, self._is_thin, config.base, in_use=config.journal is not None
         )
         small_writes.ends.wanted = lambda: small_writes.synced and self._is_thin()
         shift = disk_config.block_size_shift if disk_config is not None else 0
         replay = partial(self._replay, config, store, shift, mark)
-        if engine is not None:
-            self._refuse_absent_journal(config)
-            with engine.replaying():
-                engine.integrity.repairing(partial(self._give_up_damaged_logs, config, storedir, engine))
-                self._journal: Journal | None = engine.integrity.repairing(replay)
-        else:
-            checksums = store.checksums
-            assert isinstance(checksums, Checksums), "such an engine has no checksums of its own"
-            checksums.distrust = True
-            self._journal = replay()
-            checksums.distrust = False
+        with store.checked.replaying():
+            if store.abilities.is_thin and (integrity := store.abilities.integrity) is not None:
+                self._refuse_absent_journal(config)
+                integrity.repairing(partial(self._give_up_damaged_logs, config, storedir, integrity))
+                self._journal: Journal | None = integrity.repairing(replay)
+            else:
+                self._journal = replay()
         if self._journal is None:
             small_writes.begin()
         else:
@@ -138,12 +134,14 @@ class LocalStores:
     @property
     def has_lost(self) -> bool:
         """Whether damage may have cost shards that recovery has not restored yet."""
-        return self.first.integrity is not None and self.first.integrity.has_lost
+        integrity = self.first.abilities.integrity
+        return integrity is not None and integrity.has_lost
 
     @property
     def is_outdated(self) -> bool:
         """Whether a log was damaged, so that any shard may lack acknowledged writes."""
-        return self._has_lost_log or (self.first.integrity is not None and self.first.integrity.is_outdated)
+        integrity = self.first.abilities.integrity
+        return self._has_lost_log or (integrity is not None and integrity.is_outdated)
 
     def _refuse_absent_journal(self, config: SheepConfig) -> None:
         """A journal that is only not mounted, or not named on the command line, must not count as lost."""
@@ -157,9 +155,9 @@ class LocalStores:
             )
 
     def _is_thin(self) -> bool:
-        return self._latest.commits is not None
+        return self._latest.abilities.is_thin
 
-    def _give_up_damaged_logs(self, config: SheepConfig, storedir: StoreDirectory, engine: OrderedCommits) -> None:
+    def _give_up_damaged_logs(self, config: SheepConfig, storedir: StoreDirectory, integrity: Integrity) -> None:
         """Hands each log of the base directory that lacks entries over to the engine, so that it is not replayed."""
         logs = [(config.base, SMALL_WRITES, self._small_writes.ends)]
         skips = config.journal is not None and config.journal.skip
@@ -179,7 +177,7 @@ class LocalStores:
         for (directory, name, ends), reason in damaged.items():
             logger.error("%s; the node does not replay this log, and other hosts repair what it had", reason)
             self._has_lost_log = True
-            engine.integrity.keep(reason, file_paths(directory, name))
+            integrity.keep(reason, file_paths(directory, name))
             ends.emptying((0, 1), ends.highest)
             for path in file_paths(directory, name):
                 remove_path(path)
@@ -192,8 +190,8 @@ class LocalStores:
         small_writes.replay(
             store, block_size_shift=shift, sparse=thin, needs_all_disks=outlives_disks(config, config.disks)
         )
-        if store.commits is not None:
-            store.commits.confirm_synced()
+        if thin:
+            store.checked.confirm_synced()
             mark(sorted(small_writes.left.tail))
         left, ends = Left(undo=small_writes.left.undo), self._journal_ends
         return start_journal(
@@ -215,42 +213,42 @@ class LocalStores:
             before_loss=None if replacing else self._before_loss, log_torn=self._log_torn, has_marks=self._has_marks,
         )  # fmt: skip
 
-    def _checksummed(self, engine: ObjectStore) -> LocalStore:
+    def _checksummed(self, engine: ObjectStore) -> Checksums:
         if self._checksums is None or self._checksums.engine is not engine:
             self._checksums = Checksums(engine, self._checksum_files)
-        return LocalStore(engine, self._checksums)
+        return self._checksums
 
     def _open(self, name: str, *, replacing: bool) -> LocalStore:
-        engine = self._open_plugin(name, self._options(replacing))
-        self._latest = store = LocalStore(engine) if isinstance(engine, ChecksummedStore) else self._checksummed(engine)
-        store.after_upkeep = partial(self._drop_imported, store)
+        self._latest = adapted(self._open_plugin(name, self._options(replacing)), self._checksummed)
+        return self._latest
+
+    def _open_packs(self, former: ObjectStore, *, replacing: bool, converting: bool) -> LocalStore:
+        options = replace(self._options(replacing), former=former, converting=converting)
+        store = adapted(self._open_plugin(PACKS_STORE, options), self._checksummed)
+        store.converted = True
         return store
-
-    def _drop_imported(self, store: LocalStore) -> None:
-        """Removes the checksum files once the engine has imported them."""
-        files = self._checksum_files
-        if files.in_use and isinstance(store.engine, ChecksummedStore) and not store.engine.imports_checksums:
-            files.renew()
-            files.end_if_unused()
-
-    def _open_packs(self, former: ObjectStore, *, replacing: bool, converting: bool) -> ObjectStore:
-        return self._open_plugin(PACKS_STORE, replace(self._options(replacing), former=former, converting=converting))
 
     def _with_log(self, store: LocalStore) -> LocalStore:
         if self._journal is not None:
-            return store.with_log(JournaledWrites(store.checked, store.engine, self._journal))
-        if isinstance(store.engine, ChecksummedStore):
-            return store.with_undo_log(self._small_writes)
-        return store.with_log(SmallWrites(store.checked, store.engine, self._small_writes))
+            return store.with_log(JournaledWrites(store.checked, self._journal))
+        if store.abilities.tells_bad_blocks:
+            return store.with_log(UndoLog(store.checked, self._small_writes))
+        return store.with_log(SmallWrites(store.checked, self._small_writes, is_thin=self._is_thin))
 
     def make(self, name: str, disks: tuple[str, ...] = ()) -> LocalStore:
         """Opens another store on ``disks``, by default the same ones. The caller closes the one before."""
         self._disks = disks or self._disks
         return self._with_log(self._open(name, replacing=True))
 
-    def open_packs(self, former: ObjectStore, in_use: bool = True) -> ObjectStore:
-        """Opens the engine that takes over from ``former`` when the cluster is formatted as thin, or becomes thin."""
-        return self._open_packs(former, replacing=not in_use, converting=in_use)
+    def open_packs(self, former: ObjectStore, in_use: bool = True) -> LocalStore:
+        """Opens the store that takes over from ``former`` when the cluster is formatted as thin, or becomes thin.
+
+        :param in_use: the store in use keeps its log, and takes the engine of the result (``LocalStore.convert``).
+        """
+        if in_use:
+            return self._open_packs(former, replacing=False, converting=True)
+        self._latest = self._open_packs(former, replacing=True, converting=False)
+        return self._with_log(self._latest)
 
     def abandon_logs(self) -> list[Journal]:
         """The logs of a store that was abandoned. The caller closes them, and leaves their files for a replay."""

@@ -33,12 +33,10 @@ from sheepdog.file_reads import BLOCK_BYTES
 from sheepdog.model.ids import is_data
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.block_sums import packed_sums_of
-from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX, PathCache
+from sheepdog.toolkit.filestore.open_files import SMALL_READ_BYTES_MAX
 from sheepdog.wire.buffers import new_buffer
 from sheepdog.wire.results import Result
 
-THREAD_READ_BYTES_MIN = 2 << 20  # a read of this size runs on another core, while the loop sends the previous one
-WAITING_READ_BYTES_MIN = 512 << 10  # the same for a store with its own checksums, which needs only one attempt
 REMOVAL_BATCHES_MAX = 16  # that share a commit; each primary sends its own
 
 
@@ -81,7 +79,7 @@ class Shards(ShardQueues):
         """
         super().__init__(executor, batcher, observers)
         self._notes = notes
-        self.before_flush, self.before_log = notes.flush, notes.flush_but_marks
+        self.before_flush = notes.flush
         self.durable = durable
         self._ring = executor.ring if isinstance(executor, ThreadExecutor) else None
         if self._ring is not None:
@@ -89,7 +87,7 @@ class Shards(ShardQueues):
         self._direct = direct
         self._use(store)
         self._commits = GroupCommits(
-            lambda: self.store, self._before_commit, self.failed, executor, batcher, clock, spawn
+            lambda: self.store, lambda: self._before_commit(), self.failed, executor, batcher, clock, spawn
         )
         self._removals = Waves(batcher, self._remove_all, REMOVAL_BATCHES_MAX)
         self._coded = CodedBatches(self, executor, batcher, clock, spawn, notes.flush, durable=durable)
@@ -105,11 +103,10 @@ class Shards(ShardQueues):
         """The objects with a rollback since the last clean epoch. Their shards may have been live only for that."""
 
     def _use(self, store: LocalStore) -> None:
-        self.store = store
-        self._engine = store.commits
-        self.log, self._own, checksums, small = store.log, store.direct, store.checksums, store.small_writes
-        self._write_copy = checksums.write_blocks if checksums and small and not small.logs_replicas else None
-        self._covers_marks = self.durable and store.cover_marks(self.before_flush)
+        self.store, self.log = store, store.log
+        store.abilities.follow_passes(self._batcher.defer)
+        covers_marks = self.durable and store.cover_marks(self.before_flush)
+        self._before_commit = self._notes.flush_but_marks if covers_marks else self.before_flush
 
     def replace(self, store: LocalStore) -> None:
         """Switches to another store or engine (format, conversion). Running work still ends on the old one."""
@@ -143,35 +140,23 @@ class Shards(ShardQueues):
         if self.withholds is not None and self.withholds(key):
             done(Result.NETWORK_ERROR, None)
             return
-        ring, locate = self._ring, self.store.locate
+        ring, locate = self._ring, self.store.abilities.locate
         if length <= SMALL_READ_BYTES_MAX and ring and locate:
             skipped = offset % BLOCK_BYTES  # only whole blocks can be verified
             if located := locate(key, offset - skipped, skipped + length + -(offset + length) % BLOCK_BYTES):
                 parts, data, sums = located
                 if ring.read(parts, partial(self._verify, key, offset, length, data, sums, done)):
                     return
-        waits = self.store.checksummed is not None
-        threaded = length >= (WAITING_READ_BYTES_MIN if waits else THREAD_READ_BYTES_MIN)
-        if not threaded or key.index != REPLICA or not is_data(key.oid):
+        if length < self.store.abilities.thread_read_bytes_min or key.index != REPLICA or not is_data(key.oid):
             self._read(key, offset, new_buffer(length), done)
-            return
-        buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
-        if waits:
+        else:
+            buffer = (huge_pages.take_to_spend(length) if to_send else None) or new_buffer(length)
             self._read_on_thread(key, offset, buffer, done)
-            return
-
-        def tried(result: int, count: int | None) -> None:
-            if result or count == length:
-                done(result, None if result else buffer)
-            elif not self._gated(key, done):
-                self._read(key, offset, buffer, done)  # on the loop, no small write can come between
-
-        self.submit(partial(self.store.try_read_into, key, memoryview(buffer), offset_bytes=offset), tried)
 
     def inspect(self, key: ShardKey, offset: int, length: int, done: Done) -> None:
         """As ``read``, for a program that compares the shards itself. It also gets blocks without checksums."""
-        if self.store.checksummed is None or (self.withholds is not None and self.withholds(key)):
-            self.read(key, offset, length, done)
+        if self.withholds is not None and self.withholds(key):
+            done(Result.NETWORK_ERROR, None)
         elif not self._gated(key, done):
             self._read_on_thread(key, offset, new_buffer(length), done, as_stored=True)
 
@@ -197,7 +182,7 @@ class Shards(ShardQueues):
             return
         view, length = memoryview(buffer), len(buffer)
         try:
-            count = self.store.try_read_into(key, view, offset_bytes=offset)
+            count = self.store.checked.try_read_into(key, view, offset_bytes=offset)
         except SheepdogError as error:
             done(self.failed(error), None)
             return
@@ -225,11 +210,8 @@ class Shards(ShardQueues):
         self.submit(partial(self._read_waiting, key, offset, memoryview(buffer)), ended)
 
     def _read_waiting(self, key: ShardKey, offset: int, view: memoryview) -> bool:
-        """Runs on a worker thread. False means that a store with its own checksums has lacked one."""
-        if (own := self.store.checksummed) is None:
-            count, is_verified = self.store.read_into(key, view, offset_bytes=offset), True
-        else:
-            count, is_verified = own.read_verified(key, view, offset_bytes=offset)
+        """Runs on a worker thread. False means that the store has lacked a checksum."""
+        count, is_verified = self.store.checked.read_verified(key, view, offset_bytes=offset)
         if count < len(view):
             view[count:] = bytes(len(view) - count)
         return is_verified
@@ -240,7 +222,7 @@ class Shards(ShardQueues):
         So checksums, names and errors are checked in one place: after a failure, the read goes to a worker thread.
         """
         ring = self._ring
-        place = None if ring is None else self.store.place_of(key, offset, len(buffer))
+        place = None if ring is None else self.store.abilities.place_of(key, offset, len(buffer))
         if ring is None or place is None:
             return False
 
@@ -265,7 +247,7 @@ class Shards(ShardQueues):
         else:
             self.commit(key, done)
 
-    def try_write(self, key: ShardKey, offset: int, data: Buffer, path_cache: PathCache | None = None) -> int | None:
+    def try_write(self, key: ShardKey, offset: int, data: Buffer) -> int | None:
         """Writes to an existing shard if that needs no waiting. Otherwise returns ``None``, and ``write`` follows.
 
         This is the fast path without callbacks. If writes are durable, ``commit`` has to follow.
@@ -274,14 +256,13 @@ class Shards(ShardQueues):
             return Result.NETWORK_ERROR
         if len(data) > INLINE_BYTES_MAX or (self._queues and key in self._queues) or (self._direct and is_data(key[0])):
             return None
-        write, store = self._write_copy, (key[1] == REPLICA and self._own) or self.store
+        store = self.store.replicas if key[1] == REPLICA else self.store
         if self.written is None:
             self.changed.add(key[0])
         else:
             self.written.append((key[0], offset, len(data)))
         try:
-            written = write is not None and key[1] == REPLICA and write(key, data, offset, path_cache)
-            if not (written or store.try_write(key, data, offset_bytes=offset)):
+            if not store.try_write(key, data, offset_bytes=offset):
                 return None
             if self.durable:
                 self._commits.expected.add(key)
@@ -293,7 +274,7 @@ class Shards(ShardQueues):
         """As ``write``, always on a worker thread: the store may have to flush something first."""
         if self.gate is not None and self._gated(key, done):
             return
-        store, durable, before_flush = self.store, self.durable, self.before_log if self._own else self.before_flush
+        store, durable, before_flush = self.store, self.durable, self._before_commit
 
         def work() -> None:
             if durable:
@@ -309,11 +290,11 @@ class Shards(ShardQueues):
 
     def write_cached(self, key: ShardKey, offset: int, data: Buffer, done: Done) -> None:
         """As ``write_unflushed``, with the result of ``keep`` as the value."""
-        store, own = self.store, self.store.checksummed
+        store, checked = self.store, self.store.checked
 
         def work() -> bool:
             store.write(key, data, offset_bytes=offset, durable=False)
-            return own is None or own.keep(key, data, offset)
+            return checked.keep(key, data, offset)
 
         self._change(key, work, done, (offset, len(data)))
 
@@ -353,12 +334,12 @@ class Shards(ShardQueues):
         self.created(key)
         self.changed.add(key[0])
         self._commits.hurry()
-        if not sparse or self._own is None or key[1] != REPLICA or key in self._queues:
+        if not sparse or key[1] != REPLICA or key in self._queues:
             return None
         if only_new and not self.lacks(key):
             return None
         try:
-            made = self._own.try_create(key, data, offset, size)
+            made = self.store.replicas.try_create(key, data, offset, size)
         except Exception as error:
             return self.failed(error)
         return 0 if made else None
@@ -389,31 +370,32 @@ class Shards(ShardQueues):
 
         :param summary: the summary of checksums that the source must have, or 0 for any.
         """
-        own = self._own
-        if own is None or key[1] != REPLICA or key in self._queues or source in self._queues:
+        store = self.store
+        if key[1] != REPLICA or key in self._queues or source in self._queues:
             return False
         self.changed.add(key[0])
         self._commits.hurry()
         try:
-            return (not summary or own.try_summary(source) == summary) and own.try_share(key, source, size)
+            is_right = not summary or store.checked.try_summary(source) == summary
+            return is_right and store.replicas.try_share(key, source, size)
         except StoreError:
             return False  # the worker thread meets it again
 
     def summary(self, key: ShardKey, done: Done) -> None:
         """``done(SUCCESS, summary)``, at once if the shard's checksums are in memory."""
-        if (found := self.store.try_summary(key)) is None:
+        if (found := self.store.checked.try_summary(key)) is None:
             self.submit(partial(self.store.summary, key), done)
         else:
             done(0, found)
 
     def lacks(self, key: ShardKey) -> bool:
         """True if there is certainly no such shard. Never waits; False proves nothing."""
-        return self._engine is not None and key not in self._queues and self._engine.lacks(key)
+        return key not in self._queues and self.store.checked.lacks(key)
 
     @property
     def creates_in_groups(self) -> bool:
         """Whether ``create_in_group`` may be used: a new shard is atomic even before it is flushed."""
-        return self.durable and self._engine is not None
+        return self.durable and self.store.abilities.is_thin
 
     def create_in_group(self, key: ShardKey, work: Work, done: Done) -> None:
         """Runs ``work()`` on the thread of the next group commit. It creates the shard, quickly and unflushed.
@@ -546,18 +528,7 @@ class Shards(ShardQueues):
 
         Returns whether the write survives the process. Otherwise ``commit`` has to follow.
         """
-        own = self.store.checksummed  # any other engine has the write in the page cache
-        if own is not None and not own.keep(key, data, offset):
+        if not self.store.checked.keep(key, data, offset):
             return False
         self._commits.expected.discard(key)
         return True
-
-    def _before_commit(self, creates: bool) -> None:
-        """Flushes recovery's notes, on the thread of a group commit.
-
-        :param creates: the thread then creates shards, which may flush their data.
-        """
-        if not self._covers_marks or (creates and self._own is None):
-            self.before_flush()
-        else:
-            self.before_log()

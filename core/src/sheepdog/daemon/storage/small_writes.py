@@ -20,12 +20,13 @@ from functools import partial
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import REPLICA, Buffer, ObjectStore, ShardKey
+from sheepdog.contracts.store_interfaces import ChecksummedStore
 from sheepdog.daemon.storage import journal_files
 from sheepdog.daemon.storage.journal import DEFAULT_SHIFT, Journal, WriteOut
 from sheepdog.daemon.storage.journal_files import SMALL_WRITES, Left, file_paths, left_journal
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
-from sheepdog.daemon.storage.write_log import CodedLog, WrappedIncoming
+from sheepdog.daemon.storage.write_log import CodedLog, ReplicaChanges, WrappedIncoming
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 from sheepdog.toolkit.directories import path_exists
@@ -55,7 +56,6 @@ class SmallWriteLog:
         self._scarce: bool | None = None  # whether space is short; None until it is checked
         self._flush: Callable[[Iterable[ShardKey]], None] = _flush_nothing
         self._write_out: WriteOut | None = None
-        self.flush_marks: Callable[[], None] = lambda: None
         self.left = Left()
         self.ends = LogEnds(directory, SMALL_WRITES)
 
@@ -100,9 +100,8 @@ class SmallWriteLog:
 
     def _make(self) -> Journal:
         made = Journal(
-            self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left,
-            flush_marks=lambda: self.flush_marks(), ends=self.ends,
-        )  # fmt: skip
+            self._directory, self._size_bytes, name=SMALL_WRITES, synced=self.synced, left=self.left, ends=self.ends
+        )
         made.serve(self._flush, self._write_out)
         return made
 
@@ -156,22 +155,13 @@ class SmallWriteLog:
 class UndoLog(CodedLog):
     """Logs the changes of erasure-coded shards, and passes those of replicas on to the store."""
 
-    def __init__(self, checked: ObjectStore, engine: ObjectStore, log: SmallWriteLog) -> None:
-        super().__init__(checked, engine, log)
-        self._log = self.files = log
+    def __init__(self, checked: ChecksummedStore, log: SmallWriteLog) -> None:
+        super().__init__(checked, log)
+        self._log = log
 
     @property
-    def logs_replicas(self) -> bool:
-        """Whether writes to replicas are logged. If not, a caller may pass them straight to the store below."""
-        return False
-
-    def count_unlogged(self, keys: Sequence[ShardKey]) -> int:
-        """How many of these shards have changes that only a flush of their own makes durable."""
-        return len(keys)
-
-    def flush_marks_with(self, flush_marks: Callable[[], None]) -> None:
-        """Sets the flush of recovery's marks, which ``sync`` calls if a replay could not restore them."""
-        self._log.flush_marks = flush_marks
+    def replicas(self) -> ReplicaChanges:
+        return self._checked
 
     def _logs(self, key: ShardKey) -> bool:
         return key.index != REPLICA and self._log.synced
@@ -180,10 +170,6 @@ class UndoLog(CodedLog):
         self.void_all((key,), gone=gone)
 
     def void_all(self, keys: Sequence[ShardKey], *, gone: bool = False) -> None:
-        """Makes sure that no earlier entry of these shards is replayed over their next change.
-
-        :param gone: also drops their undo records, so that their last changes cannot be rolled back.
-        """
         journal = self._log.made
         if journal is None or journal.failed or not keys:
             return
@@ -339,7 +325,7 @@ class UndoLog(CodedLog):
 
     def close(self) -> None:
         if self._log.made is None or self._log.made.gone:
-            self._engine.release()
+            self._checked.release()
         self._checked.close()
 
 

@@ -22,33 +22,26 @@ class Upkeep:
         self._shards = shards
         self._executor = executor
         self._reclaiming = False
-        self._crowded = anyio.Event()
 
     def tick(self) -> None:
         """Starts the next step if the store wants one. A timer calls this, so the disks rest between steps."""
-        store = self._shards.store
-        if store.checksums is not None and store.checksums.crowded:
-            self._crowded.set()
-        if store.commits is not None and not self._reclaiming and store.commits.reclaim_wanted:
+        store = self._shards.store.checked
+        if not self._reclaiming and store.reclaim_wanted:
             self._reclaiming = True
-            self._shards.submit(store.commits.reclaim, self._reclaimed)
+            self._shards.submit(store.reclaim, self._reclaimed)
 
     def _reclaimed(self, *_: object) -> None:
         self._reclaiming = False
 
     async def run(self) -> None:
         """Runs the upkeep until cancelled."""
-        due = anyio.current_time() + UPKEEP_S
         while True:
-            with anyio.CancelScope(deadline=due):
-                await self._crowded.wait()
-            store, early = self._shards.store, anyio.current_time() < due and self._crowded.is_set()
+            await anyio.sleep(UPKEEP_S)
             try:
-                await self._executor.run(store.checksums.relieve if early and store.checksums else store.upkeep)
+                await self._executor.run(self._shards.store.upkeep)
             except StoreDamaged:
                 self._shards.damaged()
             except SheepdogError as error:
                 if isinstance(error, StoreDeviceError) and error.path is not None:
                     self._shards.disk_failed(error)
                 logger.warning("the upkeep of the store has failed: %s", error)
-            self._crowded, due = anyio.Event(), due if early else anyio.current_time() + UPKEEP_S

@@ -79,7 +79,7 @@ class WriteCache:
         if not store.is_absent and (keys := [ShardKey(oid, REPLICA) for oid in self._saved_words()[1:] if oid]):
             logger.info("%d objects of write-back volumes may have lost unflushed writes", len(keys))
             try:
-                store.checked.sync(keys)  # a new log does not know what its predecessor left unflushed
+                store.engine.sync(keys)  # a new log does not know what its predecessor left unflushed
             except StoreError as error:
                 logger.error("cannot flush the objects of write-back volumes: %s", error)
 

@@ -1,21 +1,23 @@
 """Logs the changes of erasure-coded shards, so that they can be rolled back. ``journal`` has the rules of order.
 
 ``CodedLog`` is the base class of the logs in the base directory. ``small_writes`` logs only these changes, and
-``compat.object_store`` adds those of replicas. A method with the name of one in ``ObjectStore`` keeps its contract.
+``compat.object_store`` adds those of replicas.
 """
 
 from __future__ import annotations
 
 import threading
+from abc import abstractmethod
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from sheepdog.contracts.incoming import Incoming
-from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey
-from sheepdog.contracts.store_interfaces import OrderedCommits
+from sheepdog.contracts.store import Buffer, ShardKey
+from sheepdog.contracts.store_interfaces import ChecksummedStore, NewShard
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES
+from sheepdog.daemon.storage.forwarding import ForwardingStore
 from sheepdog.daemon.storage.journal import Journal, WriteOut
 from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
 from sheepdog.errors import StoreError, StoreFull
@@ -39,11 +41,27 @@ class Log(Protocol):
         """Sets ``flush_store``, which must make all applied changes of the given shards durable."""
 
 
-class CodedLog:
+class ReplicaChanges(Protocol):
+    """The part of ``ChecksummedStore`` that a log has to answer itself if it logs replicas."""
+
+    def try_write(self, key: ShardKey, data: Buffer, *, offset_bytes: int) -> bool: ...
+
+    def try_create(self, key: ShardKey, data: Buffer, offset: int, size: int) -> bool: ...
+
+    def try_share(self, key: ShardKey, source: ShardKey, size_bytes: int | None = None) -> bool: ...
+
+    def create_batch(self, shards: Sequence[NewShard], verified: Set[ShardKey]) -> None: ...
+
+    def cover_marks(self, flush_marks: Callable[[], None]) -> None: ...
+
+    def by_disk(self, keys: Sequence[ShardKey]) -> list[Sequence[ShardKey]]: ...
+
+
+class CodedLog(ForwardingStore):
     """Changes erasure-coded shards so that the change can be rolled back, also after a crash."""
 
-    def __init__(self, checked: ObjectStore, engine: ObjectStore, journal: Log) -> None:
-        self.use(checked, engine)
+    def __init__(self, checked: ChecksummedStore, journal: Log) -> None:
+        self.use(checked)
         self._given = journal
         # The shards with unflushed changes in place, each with a token of its last change. The token is set after the
         # change, because a flush that runs meanwhile may or may not include it.
@@ -54,22 +72,28 @@ class CodedLog:
         self._revived: dict[ShardKey, object] = {}
         """The tokens in ``_past_log`` of shards that were only revived, which ``sync_stale`` makes durable."""
         self.undo_left = journal.undo()  # as the start found them
-        journal.serve(self._flush, self._write_out)
+        journal.serve(self._flush, self.write_out)
 
-    def use(self, checked: ObjectStore, engine: ObjectStore) -> None:
-        """Applies changes to ``checked``: the checksums of this engine, or the engine itself."""
-        self._checked = checked
-        self._engine = engine
-        self._commits = engine if isinstance(engine, OrderedCommits) else None
+    def use(self, checked: ChecksummedStore) -> None:
+        """Applies changes to this store."""
+        self._inner = self._logged = self._checked = checked
+
+    @property
+    @abstractmethod
+    def replicas(self) -> ReplicaChanges:
+        """What takes the changes of replicas: the store below, unless this log has to know them."""
+
+    def void_all(self, keys: Sequence[ShardKey], *, gone: bool = False) -> None:
+        """Cancels the entries of many shards at once, if the next change of each would have to do that.
+
+        :param gone: also drops their undo records, so that their last changes cannot be rolled back.
+        """
 
     @property
     def _journal(self) -> Journal:
         journal = self._given.made
         assert journal is not None, "the journal is used before it is made"
         return journal
-
-    def _write_out(self, keys: Sequence[ShardKey], hurried: Callable[[], bool]) -> None:
-        self._engine.write_out(keys, hurried)
 
     def _flush(self, keys: Iterable[ShardKey]) -> None:
         changes = {key: self._dirty.get(key) for key in keys}
@@ -82,19 +106,13 @@ class CodedLog:
     def _sync_logged(self, keys: Iterable[ShardKey]) -> None:
         """Makes the changes of these shards durable without their entries in this log."""
         self._checked.sync(keys)
-        if self._commits is not None:
-            self._commits.confirm_synced()
+        self._checked.confirm_synced()
 
     def _leave(self, key: ShardKey) -> None:
         """Tells a replay to skip the earlier entries of the shard."""
         number = self._journal.add(JournalKind.FORGET, key)
         if number:
             self._journal.commit(number)
-
-    @property
-    def makes_durable(self) -> bool:
-        """Whether one append to this log makes the changes of many shards durable."""
-        return False
 
     # ---- changes that bypass the log
 
@@ -128,7 +146,7 @@ class CodedLog:
     def sync_stale(self) -> None:
         with self._past_lock:
             revived, self._revived = self._revived, {}
-        self._engine.sync_stale()
+        self._checked.sync_stale()
         self._flushed(revived)
 
     def _flush_past(self, keys: Iterable[ShardKey]) -> None:
@@ -177,7 +195,7 @@ class CodedLog:
                 journal.not_yet(freed)
                 return [error] * len(changes)
             if freed:
-                self._engine.release(freed)
+                self._checked.release(freed)
             redone = [redo and bool(number) for redo, number in zip(redos, numbers, strict=True)]
             results = [self._change(change, redo and logged) for change, redo in zip(changes, redone, strict=True)]
             finished = [

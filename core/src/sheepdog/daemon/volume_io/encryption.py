@@ -4,7 +4,7 @@ An unencrypted volume is passed through unchanged, and an encrypted one is wrapp
 below, down to the disks, see cipher text.
 
 The inode records which of the two a volume is, because the guest of a plain volume can write a LUKS2 header. A volume
-without a record, such as one of release 1.1, is judged by its first bytes and gets its record before a guest may write.
+without a record, as from the original, is judged by its first bytes and gets its record before a guest may write.
 """
 
 from __future__ import annotations

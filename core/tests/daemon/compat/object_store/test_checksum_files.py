@@ -1,6 +1,5 @@
 """Checksums on disk: when they are there, what they survive, and what makes them void."""
 
-import json
 import os
 import shutil
 from array import array
@@ -8,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ShardCorrupt, StoreBusy
 from sheepdog.testing.kits.store import content, get, get_stale, put
@@ -97,12 +96,12 @@ def test_journal_replay(tmp_path):
     path.write_bytes(raw)  # its removal did not reach the disk, what was written did
 
     after = open_store(tmp_path, boot_id="c")
-    after.checksums.distrust = True
+    after.checked._table.distrust = True
     after.write(KEY, b"second", offset_bytes=5000, durable=False)
-    after.checksums.distrust = False
+    after.checked._table.distrust = False
 
     assert get(after, KEY)[10:15] == b"first"
-    assert after.checksums._table.memory_bytes == OTHER_BYTES + 4 * 11
+    assert after.checked._table.memory_bytes == OTHER_BYTES + 4 * 11
     assert not after.verify(KEY, offset_bytes=0, length_bytes=SIZE).complete
 
 
@@ -114,7 +113,7 @@ def test_another_program_used_the_directory(tmp_path):
     store.close()
     same = open_store(tmp_path)
     assert same.verify(KEY, offset_bytes=0, length_bytes=SIZE).complete
-    same.checksums._files._files.config_written()
+    same.checked._files._files.config_written()
     same.close()
     os.replace(tmp_path / "config", tmp_path / "old")
     (tmp_path / "config").write_bytes(b"thei")
@@ -177,7 +176,7 @@ def test_damaged_checksums(tmp_path, damage):
 def test_unwritable_checksums(tmp_path, store):
     """Without room for checksums there are none; nothing else fails."""
     put(store, KEY, content(1, SIZE))
-    store.checksums._files._files._path = lambda key, epoch: str(tmp_path / "disk" / f"{key.oid:016x}" / "below-a-file")
+    store.checked._files._files._path = lambda key, epoch: str(tmp_path / "disk" / f"{key.oid:016x}" / "below-a-file")
     rest(store)
 
     assert get(store, KEY) == content(1, SIZE)
@@ -215,22 +214,22 @@ def test_removals_are_flushed_before_a_change(tmp_path, durable):
     put(store, KEY, content(1, SIZE))
     rest(store)
     (path,) = (tmp_path / "sums").glob("??/*")
-    flush, write = store.checksums._files.flush, store.engine.write
+    flush, write = store.checked._files.flush, store.engine.write
 
     def failing():
         raise StoreBusy("too many open files")
 
     def written(*arguments, **named):
-        order.append((path.exists(), len(store.checksums._files._files._unflushed)))
+        order.append((path.exists(), len(store.checked._files._files._unflushed)))
         write(*arguments, **named)
 
     store.engine.write = written
-    store.checksums._files.flush = failing
+    store.checked._files.flush = failing
     assert not store.ready(KEY)
     with pytest.raises(StoreBusy):
         store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=durable)
     assert (get(store, KEY), order) == (content(1, SIZE), [])
-    store.checksums._files.flush = flush
+    store.checked._files.flush = flush
     store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=durable)
 
     assert order == [(False, 0)]
@@ -243,7 +242,7 @@ def test_removals_of_a_killed_process_are_flushed(tmp_path, monkeypatch):
     store = open_store(tmp_path)
     put(store, KEY, content(1, SIZE))
     rest(store)
-    store.checksums._files.drop(KEY)
+    store.checked._files.drop(KEY)
     flushed = []
     real = os.fsync
     monkeypatch.setattr(os, "fsync", lambda fd: (flushed.append(os.readlink(f"/proc/self/fd/{fd}")), real(fd)))
@@ -284,9 +283,9 @@ def test_data_is_flushed_before_checksums_are_written(tmp_path, step):
     put(store, KEY, content(1, SIZE))
     store.write(KEY, content(2, BLOCK), offset_bytes=0, durable=False)
     order = []
-    sync, save = store.engine.sync, store.checksums._files.save
+    sync, save = store.engine.sync, store.checked._files.save
     store.engine.sync = lambda keys: (order.append("data"), sync(keys))
-    store.checksums._files.save = lambda *what: order.append("sums") or save(*what)
+    store.checked._files.save = lambda *what: order.append("sums") or save(*what)
 
     if step == "rest":
         rest(store)
@@ -327,7 +326,7 @@ def test_side_file_is_small(tmp_path, store):
 
     (path,) = (tmp_path / "sums").glob("??/*")
     assert path.stat().st_size == 4096 + 56
-    size, sums, _ = store.checksums._files.load(KEY)
+    size, sums, _ = store.checked._files.load(KEY)
     assert (size, sums) == (4 << 20, array("I", [sums[0]]) * 1024)
 
 
@@ -414,19 +413,3 @@ def test_time_of_the_last_change(tmp_path):
     for key in (KEY, STRIP):
         assert store.verify(key, offset_bytes=0, length_bytes=SIZE).complete
     store.close()
-
-
-def test_earlier_releases_trust_no_file_during_the_import(tmp_path):
-    """Changes no longer remove the files then. Those releases need the key ``generation`` in the state."""
-
-    def state():
-        return json.loads((tmp_path / "sums/state").read_text())
-
-    files, saved = ChecksumFiles(str(tmp_path), durable=True), Saved(BLOCK, array("I", [7]))
-    files.save(KEY, saved)
-    files.begin_import()
-
-    again = ChecksumFiles(str(tmp_path), durable=True)
-    assert again.load(KEY) == saved and "generation" not in state()
-    again.renew()
-    assert "generation" in state()

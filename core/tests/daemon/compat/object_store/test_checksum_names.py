@@ -1,15 +1,17 @@
 """Names of the files of checksums, and those that sheep of 0.1.0 gave them."""
 
 import json
+from contextlib import suppress
 
 import pytest
 
 from sheepdog.contracts.store import ShardKey
+from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.compat.object_store.checksum_names import name_of
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import content, get, get_stale, put
 
-from ...storage.checksummed import BLOCK, KEY, SIZE, STRIP, flip, open_store, rest
+from ...storage.checksummed import KEY, SIZE, STRIP, flip, open_store, rest
 
 LETTERS = str.maketrans("ghijklmnopqrstuv", "0123456789abcdef")
 EPOCH = 3
@@ -88,49 +90,20 @@ def test_released_names_are_found(old):
         get(store, STRIP)
 
 
-def test_released_names_are_replaced(old):
-    """A shard that changes has one file of checksums afterwards, with a new name; at the next start the directories
-    that are empty go."""
-    store = open_store(old)
-    before = names(old)
-    store.write(KEY, b"x", offset_bytes=0, durable=True)
-    assert len(names(old)) == len(before) - 1
-    store.write(STRIP, b"x", offset_bytes=0, durable=True)
-    store.purge_stale()
-    store.close()
-    assert len(names(old)) == 2
-    assert not set(names(old)) & set(before)
+@pytest.mark.parametrize("saved", range(4))
+def test_released_names_are_replaced(old, monkeypatch, saved):
+    """No file has such a name after the start, and none is lost if the first start ends after any of them."""
+    save, left = ChecksumFiles.save, iter(range(saved))
 
-    store = open_store(old)
-    assert known(store)
-    assert known(store, STRIP)
-    assert not [path for path in (old / "sums").iterdir() if path.name[0] in "0123456789abcdef"]
+    def dying(*arguments):
+        if next(left, None) is None:
+            raise KeyboardInterrupt
+        return save(*arguments)
 
-
-def test_set_aside_and_back(old):
-    """Checksums with a released name follow their shard when it is marked stale, and when it is revived."""
-    store = open_store(old)
-    store.retire(STRIP, EPOCH)
-    assert not store.exists(STRIP)
-    store.revive(STRIP, EPOCH)
-    store.remove(KEY)
-    store.revive(KEY, EPOCH)
-
-    assert known(store, STRIP)
-    assert known(store)
-    assert get(store, KEY) == content(1, SIZE)
-
-
-def test_released_sheep_in_between(old):
-    """Checksums that a sheep of 0.1.0 did not see are void after it has changed the shards; its own are believed."""
-    store = open_store(old)
-    store.write(KEY, b"x", offset_bytes=0, durable=True)
-    store.close()
-    released_sheep_ran(old)
-    flip(store, KEY, BLOCK)  # a write by that sheep, which finds no file to remove
-
+    with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+        patch.setattr(ChecksumFiles, "save", dying)
+        open_store(old)
     store = open_store(old)
 
-    assert not known(store)
-    assert known(store, STRIP)
-    assert get(store, KEY)[:1] == b"x"
+    assert len(names(old)) == 3 and not [name for name in names(old) if set(name) & set("0123456789abcdef")]
+    assert known(store) and known(store, STRIP) and store.vouched(KEY, offset_bytes=0, length_bytes=SIZE, epoch=EPOCH)

@@ -71,10 +71,10 @@ def test_file_of_an_older_sheep(tmp_path):
     store.close()
     (path,) = files(tmp_path)
     store = open_store(tmp_path)
-    sums = store.checksums._table.load(KEY).sums
+    sums = store.checked._table.load(KEY).sums
     store.engine.create(KEY, DELETED, offset_bytes=0, size_bytes=INODE_BYTES, sparse=True, durable=True)
     sums[0] = open_sum(store)
-    store.checksums._files.save(KEY, store.checksums._files.load(KEY)._replace(sums=sums, modified_ns=0))
+    store.checked._files.save(KEY, store.checked._files.load(KEY)._replace(sums=sums, modified_ns=0))
     assert path.exists()
 
     store = open_store(tmp_path)

@@ -1,12 +1,12 @@
 """Small writes of whole copies without ``-j``: durable through the log, and never replayed over what came later."""
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.storage import small_writes
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound, StoreDeviceError
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 
 from ...storage.logs import with_small_writes
 

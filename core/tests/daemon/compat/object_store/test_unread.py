@@ -1,12 +1,12 @@
 """Another node verifies the data against its checksums only where that is as good as verifying it here."""
 
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.storage.block_sums import summary_of, sums_of
 from sheepdog.errors import ShardCorrupt
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store import content, get, put
 from sheepdog.toolkit.filestore.store import FileStore
 
@@ -25,7 +25,7 @@ def store(tmp_path):
 
 def received(store, offset, length):
     """The bytes, and whether they fit what the store says of them."""
-    found, summary = store.checksums.unread(KEY, offset, length)
+    found, summary = store.checked.unread(KEY, offset, length)
     data = found.take(length)
     return data, summary_of(sums_of(memoryview(data))) == summary
 
@@ -48,7 +48,7 @@ def test_wrong_bytes_do_not(store):
 
 def test_write_before_the_bytes_arrive(store):
     """A mixture of two versions fails the verification."""
-    found, summary = store.checksums.unread(KEY, 0, len(DATA))
+    found, summary = store.checked.unread(KEY, 0, len(DATA))
     first = found.take(BLOCK)
     store.write(KEY, content(2, 2 * BLOCK), offset_bytes=0, durable=False)
     assert summary_of(sums_of(memoryview(first + found.take(len(DATA))))) != summary
@@ -57,15 +57,15 @@ def test_write_before_the_bytes_arrive(store):
 @pytest.mark.parametrize(("offset", "length"), [(1, BLOCK), (0, BLOCK + 1), (8 * BLOCK, BLOCK), (0, 0)])
 def test_whole_blocks_only(store, offset, length):
     """There is no checksum of anything else."""
-    assert store.checksums.unread(KEY, offset, length) is None
+    assert store.checked.unread(KEY, offset, length) is None
 
 
 def test_not_without_checksums(store):
     """Of all blocks or of one."""
-    store.checksums._states[KEY].sums[2] = 0
-    assert store.checksums.unread(KEY, 0, len(DATA)) is None
+    store.checked._states[KEY].sums[2] = 0
+    assert store.checked.unread(KEY, 0, len(DATA)) is None
     store.doubt(KEY)
-    assert store.checksums.unread(KEY, 0, BLOCK) is None
+    assert store.checked.unread(KEY, 0, BLOCK) is None
 
 
 class Derived(FileStore):
@@ -79,7 +79,7 @@ def test_plain_files_only(tmp_path, kind, direct):
     inner = kind(StoreOptions((str(tmp_path / "disk"),), direct_io=direct), Flat())
     store = checksummed(inner, ChecksumFiles(str(tmp_path), durable=False, boot_id="b"))
     put(store, KEY, DATA)
-    assert store.checksums.unread(KEY, 0, BLOCK) is None
+    assert store.checked.unread(KEY, 0, BLOCK) is None
     store.close()
 
 

@@ -1,6 +1,5 @@
-"""Checksums and write logs for stores that have none of their own: ``plain``, ``tree`` and those of other plugins.
+"""Makes every store look like the default one, also ``plain``, ``tree`` and those of other plugins.
 
-``checksums`` verifies such a store, ``replica_log`` makes its small writes durable with one flush, and ``journaled``
-logs all changes of any store (``-j``). A node from ``sheep init`` uses none of them, except to import the checksums of
-an earlier release.
+``adapter`` declines what such a store lacks, ``checksums`` verifies it, ``replica_log`` makes its small writes durable
+with one flush, and ``journaled`` logs all changes of any store (``-j``).
 """

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ObjectStore, ShardKey, Verified
+from sheepdog.daemon.compat.object_store.adapter import StoreAdapter
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.compat.object_store.known_sums import KnownSums
 from sheepdog.daemon.compat.object_store.saved_sums import SavedSums
@@ -42,24 +43,15 @@ _ATTEMPTS = 200  # of a read that overlaps writes of the same shard
 _PAUSE_S = 0.001  # between them
 
 
-class CheckedReads:
-    """Reads from the engine, and raises ``ShardCorrupt`` instead of returning other bytes than were stored.
-
-    Methods that ``ObjectStore`` has too keep its contract.
-    """
+class CheckedReads(StoreAdapter):
+    """Reads from the engine, and raises ``ShardCorrupt`` instead of returning other bytes than were stored."""
 
     def __init__(self, engine: ObjectStore, files: ChecksumFiles, *, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
-        self._files = SavedSums(files)
+        super().__init__(engine, durable=files.durable)
+        self._files = SavedSums(files, engine)
         self._table = SumTable(engine, self._files, memory_bytes_max)
         self._states = self._table.states
         self._closed = threading.Event()
-        self.use(engine)
-
-    def use(self, engine: ObjectStore) -> None:
-        """Uses this engine from now on. It must have all shards of the previous one."""
-        self._files.use(engine)
-        self._table.engine = engine
-        self.engine = engine
         self._direct = engine if isinstance(engine, DirectFiles) else None
         self._open_file = _no_file if self._direct is None else self._direct.open_file
 
@@ -144,6 +136,9 @@ class CheckedReads:
                 return count
             if self._certain(key, state, changes):
                 raise ShardCorrupt(key.oid, key.index, reason)
+            if len(buffer) > SMALL_READ_BYTES_MAX:  # a guest's writes may leave no time for all of it at once
+                begins, step = range(0, len(buffer), SMALL_READ_BYTES_MAX), SMALL_READ_BYTES_MAX
+                return sum(self.read_into(key, buffer[at : at + step], offset_bytes=offset_bytes + at) for at in begins)
             self._closed.wait(_PAUSE_S)
         raise StoreBusy(f"oid={key.oid:016x} keeps changing")
 
@@ -256,7 +251,6 @@ class CheckedReads:
         return 0 if sums is None else summary_of(sums)
 
     def try_summary(self, key: ShardKey) -> int | None:
-        """As ``summary``; ``None`` if the sums are not in memory."""
         state = self._states.get(key)
         return None if state is None else 0 if state.sums is None else summary_of(state.sums)
 

@@ -15,13 +15,6 @@ A new generation invalidates all files at once. The node begins one whenever the
 * Another program, such as the original Sheepdog, has used the base directory since. Every ``sheep`` rewrites ``config``
   when it starts, so that file is then not the one that this node has recorded.
 
-The files of release 0.1.0 have other names (``checksum_names``), and a generation of their own. They are read until the
-shard changes, and removed then. That release knows neither our files nor the field of ``state`` with their generation.
-It drops that field when it starts, so if the field is missing, our files are invalid and its own are valid.
-
-While a ``ChecksummedStore`` imports the files, changes no longer remove them. ``state`` then has the field ``imported``
-in place of ``generation``, so that earlier releases take it for damaged and trust no file.
-
 The original ignores the directory, in which no file name contains that of an object.
 """
 
@@ -43,13 +36,8 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_names import (
-    FORMER_STALE_DIRECTORY,
-    STALE_DIRECTORY,
-    FormerNames,
-    name_of,
-    version_named,
-)
+from sheepdog.daemon.compat.migrations import checksum_names
+from sheepdog.daemon.compat.object_store.checksum_names import STALE_DIRECTORY, name_of, version_named
 from sheepdog.daemon.storage.block_sums import with_last_zeros, without_last_zeros
 from sheepdog.errors import ConfigError, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.toolkit import linux
@@ -57,7 +45,7 @@ from sheepdog.toolkit.directories import (
     may_exist,
     path_exists,
     remove_path,
-    replace_file,
+    replacing,
     sync_directory,
 )
 from sheepdog.toolkit.file_access import is_full
@@ -129,14 +117,13 @@ class ChecksumFiles:
         except OSError as error:
             raise ConfigError(f"cannot create {self._root}: {error.strerror}") from error
         self.generation = 0
-        self._former_generation = 0  # of the files that release 0.1.0 has left
-        self._is_imported = False
+        self._former_generation = 0  # of the files with former names (``migrations.checksum_names``)
         self._next: list[int] = []  # the identity of a new config file that is about to be renamed into place
         self._open(used_elsewhere)
         try:
-            self._former = FormerNames(self._root)
+            checksum_names.rename_all(self._root, self._save_again)
         except OSError as error:
-            raise ConfigError(f"cannot read {self._root}: {error.strerror}") from error
+            raise ConfigError(f"cannot use {self._root}: {error.strerror}") from error
         self.in_use = True
         """False only if no shard has a file, and no power loss can bring one back."""
         with suppress(StoreError):
@@ -164,7 +151,7 @@ class ChecksumFiles:
                 logger.info("recomputing the checksums: %s", reason)
             self.generation = self._former_generation = secrets.randbits(63)
         else:
-            self._former_generation, self._is_imported = state["generation"], "imported" in state
+            self._former_generation = state["generation"]
             self.generation = state["own"] or secrets.randbits(63)
             if self.durable and state["boot"] == self._boot_id:
                 # A former process may have died between a removal and its flush.
@@ -178,17 +165,13 @@ class ChecksumFiles:
     def _write_state(self) -> None:
         """Writes ``state``. A failure only makes the next start drop all checksums."""
         state = {
-            "imported" if self._is_imported else "generation": self._former_generation, "own": self.generation,
+            "generation": self._former_generation, "own": self.generation,
             "durable": self.durable, "boot": self._boot_id, "config": self._config_identity(), "next": self._next,
         }  # fmt: skip
-        temporary = f"{self._state_path}.tmp"
 
         def write() -> None:
-            with open(temporary, "w", encoding="ascii") as file:
-                json.dump(state, file)
-                file.flush()
-                os.fsync(file.fileno())
-            replace_file(temporary, self._state_path)
+            with replacing(self._state_path, 0o666) as file:
+                file.write(json.dumps(state).encode())
             sync_directory(self._root)
 
         try:
@@ -212,16 +195,9 @@ class ChecksumFiles:
         self._next = []
         self._write_state()
 
-    def begin_import(self) -> None:
-        """Hides the files from earlier releases until ``renew``."""
-        if self.in_use and not self._is_imported:
-            self._is_imported = True
-            self._write_state()
-
     def renew(self) -> None:
         """Drops all checksums, and begins a new generation."""
         self.generation = self._former_generation = secrets.randbits(63)
-        self._is_imported = False
         self._write_state()
         for name in os.listdir(self._root):
             path = os.path.join(self._root, name)
@@ -235,23 +211,22 @@ class ChecksumFiles:
 
     def load(self, key: ShardKey, epoch: int | None = None) -> Saved | None:
         """The saved checksums of the shard, if it has any."""
-        found = self._load(self._path(key, epoch), key, epoch, self.generation)
-        if found is None and (former := self._former.path(key, epoch)) is not None:
-            found = self._load(former, key, epoch, self._former_generation)
-        return found
+        try:
+            return _read(self._path(key, epoch), key, self.generation)
+        except OSError:
+            if epoch is None:
+                self.unreadable.add(key)
+            return None
+
+    def _save_again(self, path: str, key: ShardKey, epoch: int | None) -> None:
+        with suppress(OSError):
+            if (found := _read(path, key, self._former_generation)) is not None and self.load(key, epoch) is None:
+                self.save(key, found, epoch)
 
     def decode(self, key: ShardKey, epoch: int | None, record: bytes | None) -> array[int] | None:
         """See ``StoreOptions.saved_checksums``."""
         found = (self.load(key, epoch) if self.in_use else None) or unpack_saved(record, key, self.generation)
         return None if found is None else found.sums
-
-    def _load(self, path: str, key: ShardKey, epoch: int | None, generation: int) -> Saved | None:
-        try:
-            return _read(path, key, generation)
-        except OSError:
-            if epoch is None:
-                self.unreadable.add(key)
-            return None
 
     def save(self, key: ShardKey, what: Saved, epoch: int | None = None) -> bool:
         """Writes the file, and returns whether that has worked. On a nearly full disk, it does not."""
@@ -289,8 +264,6 @@ class ChecksumFiles:
         :raises StoreError: the file cannot be removed; the shard must not be changed.
         """
         self._remove(self._path(key, epoch))
-        if (former := self._former.path(key, epoch)) is not None:
-            self._remove(former)
         if epoch is None:
             self.unreadable.discard(key)
 
@@ -310,13 +283,6 @@ class ChecksumFiles:
 
         :raises StoreError: the file cannot be renamed, so the shard must stay as it is.
         """
-        if self._former.path(key, source) or self._former.path(key, target):
-            found = self.load(key, source)
-            self.drop(key, target)
-            if found is not None:
-                self.save(key, found, target)
-            self.drop(key, source)
-            return
         old, new = self._path(key, source), self._path(key, target)
         try:
             try:
@@ -336,10 +302,9 @@ class ChecksumFiles:
 
     def drop_stale(self) -> None:
         """Removes the files of all stale versions."""
-        for directory in (os.path.join(self._root, STALE_DIRECTORY), os.path.join(self._root, FORMER_STALE_DIRECTORY)):
-            with suppress(OSError):
-                for name in os.listdir(directory):
-                    remove_path(os.path.join(directory, name))
+        with suppress(OSError):
+            for name in os.listdir(directory := os.path.join(self._root, STALE_DIRECTORY)):
+                remove_path(os.path.join(directory, name))
 
     def versions(self) -> Iterator[tuple[ShardKey, int | None]]:
         """The shards that have a file, each with the epoch of the version. Lists one directory at a time.
@@ -398,6 +363,7 @@ def _read_state(path: str) -> dict[str, Any] | None:  # Any: checked here
         return None
     known = {"generation": int, "own": int, "durable": bool, "boot": str, "config": list, "next": list}
     if isinstance(state, dict):
+        # Release 0.1.0 has no "own", and 1.4 and 1.5 have "imported" while the packs import the files.
         state = {"next": [], "own": 0, "generation": state.get("imported"), **state}
     if not isinstance(state, dict) or any(not isinstance(state.get(name), kind) for name, kind in known.items()):
         return None

@@ -21,16 +21,18 @@ This module changes shards. ``checked_reads`` reads them, and ``sum_table`` hold
 
 from __future__ import annotations
 
+import threading
 from array import array
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ObjectStore, ShardKey, Staged
-from sheepdog.contracts.store_interfaces import BlockSharing, OrderedCommits
+from sheepdog.contracts.store_interfaces import BlockSharing
 from sheepdog.daemon.compat.object_store.checked_reads import MEMORY_BYTES_MAX, CheckedReads
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved
 from sheepdog.daemon.compat.object_store.known_sums import KnownSums
@@ -45,8 +47,9 @@ from sheepdog.daemon.storage.block_sums import (
     sums_of_new,
     touched_blocks,
 )
+from sheepdog.daemon.storage.local_store import Abilities
 from sheepdog.errors import ObjectNotFound, StoreDeviceError, StoreError
-from sheepdog.toolkit.filestore.open_files import PathCache, native
+from sheepdog.toolkit.filestore.open_files import PathCache, native, new_path_cache
 
 _NOTHING = memoryview(b"")
 REPLACED_MAX = 1024  # exchanges whose rollback restores the checksums too; 1 KiB for each MiB of a shard
@@ -59,12 +62,22 @@ class Checksums(CheckedReads):
         super().__init__(engine, files, memory_bytes_max=memory_bytes_max)
         self._staged: dict[tuple[ShardKey, int], array[int]] = {}  # sums of contents that are not live yet
         self._replaced: dict[ShardKey, tuple[int, array[int] | None]] = {}  # ``Staged.old`` and its sums, oldest first
-
-    def use(self, engine: ObjectStore) -> None:
+        self._saving = threading.Lock()  # ``reclaim`` and ``upkeep`` both save checksums
+        self._defer: Callable[[Callable[[], None]], None] = lambda action: action()
+        self._path_cache: PathCache | None = None  # for the writes of this pass after the first
         if isinstance(engine, BlockSharing):
             engine.use_checksums(self)
-        super().use(engine)
-        self._commits = engine if isinstance(engine, OrderedCommits) else None
+
+    def extend(self, abilities: Abilities) -> Abilities:
+        return replace(
+            abilities, reopens=False, place_of=self.place_of, unread=self.unread, follow_passes=self._follow_passes
+        )
+
+    def _follow_passes(self, defer: Callable[[Callable[[], None]], None]) -> None:
+        self._defer = defer
+
+    def _end_pass(self) -> None:
+        self._path_cache = None
 
     of_blocks = staticmethod(sums_of)
 
@@ -85,14 +98,15 @@ class Checksums(CheckedReads):
         if state.sums is not None and (blocks := touched_blocks(offset, length, len(state.sums))):
             state.sums[blocks.start : blocks.stop] = array("I", bytes(4 * len(blocks)))
 
-    @property
-    def distrust(self) -> bool:
-        """Whether a change discards the shard's saved sums. Set during a replay, because they may be outdated."""
-        return self._table.distrust
-
-    @distrust.setter
-    def distrust(self, distrust: bool) -> None:
-        self._table.distrust = distrust
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Without ordered commits, a change discards the shard's saved sums meanwhile, because they may be outdated."""
+        self._table.distrust = self._commits is None
+        try:
+            with super().replaying():
+                yield
+        finally:
+            self._table.distrust = False
 
     # ---- changes
 
@@ -146,7 +160,7 @@ class Checksums(CheckedReads):
             self.write(key, data, offset_bytes=offset_bytes, durable=False)
         return True
 
-    def write_blocks(self, key: ShardKey, data: Buffer, offset: int, path_cache: PathCache | None = None) -> bool:
+    def write_blocks(self, key: ShardKey, data: Buffer, offset: int) -> bool:
         """The fast path of ``try_write``, for whole blocks of a shard that has changed recently."""
         state = self._states.get(key)
         length = len(data)
@@ -159,6 +173,9 @@ class Checksums(CheckedReads):
                 return False
             handle = state.writing
             file = handle.ticket
+            if (path_cache := self._path_cache) is None:
+                self._path_cache = new_path_cache()
+                self._defer(self._end_pass)
             one = length == BLOCK_BYTES
             new = (xxh3_64_intdigest(data) & MASK or 1) if one else 0
             several = None if one else sums_of(memoryview(data))
@@ -443,21 +460,25 @@ class Checksums(CheckedReads):
     # ---- saving the checksums of idle shards
 
     @property
-    def crowded(self) -> bool:
-        """Whether ``relieve`` is due before the next ``upkeep``."""
-        return self._table.crowded
+    def reclaim_wanted(self) -> bool:
+        return self._table.crowded or super().reclaim_wanted
 
-    def relieve(self) -> None:
-        """Saves the checksums of some changed shards, which memory would not hold until they are idle."""
-        self._table.rest_oldest()
+    def reclaim(self) -> None:
+        """Also saves the checksums of some changed shards, which memory would not hold until they are idle."""
+        with self._saving:
+            if self._table.crowded:
+                self._table.rest_oldest()
+        if super().reclaim_wanted:
+            super().reclaim()
 
     def upkeep(self) -> None:
-        try:
-            self._table.rest_idle()
-            self.engine.upkeep()
-            self._files.migrate(self._table.lock)
-        finally:
-            self._table.period = object()
+        with self._saving:
+            try:
+                self._table.rest_idle()
+                self.engine.upkeep()
+                self._files.migrate(self._table.lock)
+            finally:
+                self._table.period = object()
 
     def close(self) -> None:
         self._closed.set()

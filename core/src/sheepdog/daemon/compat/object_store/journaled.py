@@ -7,13 +7,14 @@ from functools import partial
 
 from sheepdog.contracts.incoming import Incoming
 from sheepdog.contracts.store import Buffer, ShardKey
-from sheepdog.daemon.storage.write_log import CodedLog, WrappedIncoming
+from sheepdog.daemon.compat.object_store.adapter import ReplicaLog
+from sheepdog.daemon.storage.write_log import WrappedIncoming
 from sheepdog.model.journal_entry import JournalKind, entry_bytes
 
 PENDING_MAX = 1024  # uncommitted entries for which no request waits
 
 
-class JournaledWrites(CodedLog):
+class JournaledWrites(ReplicaLog):
     """Makes every change durable by an entry in the journal."""
 
     def _make_durable(self, number: int, key: ShardKey) -> None:
@@ -21,11 +22,6 @@ class JournaledWrites(CodedLog):
         self._flush_past((key,))
         if not number or not self._journal.commit(number):
             self._checked.sync([key])
-
-    @property
-    def makes_durable(self) -> bool:
-        """Whether one append makes the changes of many shards durable."""
-        return not self._journal.failed
 
     # ---- changes
 
@@ -155,5 +151,5 @@ class JournaledWrites(CodedLog):
 
     def close(self) -> None:
         if self._journal.gone:
-            self._engine.release()  # no rollback is possible without the journal
+            self._checked.release()  # no rollback is possible without the journal
         self._checked.close()

@@ -6,8 +6,7 @@ itself is flushed. If the log has earlier changes of that replica, an entry canc
 Replicas are not logged with ``-n``, nor if a disk is on another file system than the log.
 
 An object's mark (``recovery.records.notes``) must be durable before its change is, or the replicas could stay different
-after a power loss. In a thin cluster the last entries of the log stand in for marks, and the start marks their objects.
-So a commit of the log flushes the marks only once in ``TAIL_ENTRIES`` entries. A flush of the replicas always does.
+after a power loss. The data path flushes the marks before each commit, and this log before each flush of replicas.
 """
 
 from __future__ import annotations
@@ -15,36 +14,36 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, REDO_BYTES_MAX, UndoLog
+from sheepdog.contracts.store_interfaces import ChecksummedStore
+from sheepdog.daemon.compat.object_store.adapter import ReplicaLog
+from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, REDO_BYTES_MAX, SmallWriteLog, UndoLog
 from sheepdog.model.journal_entry import JournalKind
 
 
-class SmallWrites(UndoLog):
+class SmallWrites(ReplicaLog, UndoLog):
     """Logs the changes of erasure-coded shards, and small changes of replicas."""
 
-    @property
-    def logs_replicas(self) -> bool:
-        """Whether writes to replicas are logged. If not, a caller may pass them straight to the checksums."""
-        return self._log.of_copies
+    def __init__(self, checked: ChecksummedStore, log: SmallWriteLog, *, is_thin: Callable[[], bool]) -> None:
+        """:param is_thin: as in ``Abilities``, for the store below at that time."""
+        UndoLog.__init__(self, checked, log)
+        self._is_thin = is_thin
+        self._flush_marks: Callable[[], None] = lambda: None
+
+    def cover_marks(self, flush_marks: Callable[[], None]) -> None:
+        self._flush_marks = flush_marks
 
     def count_unlogged(self, keys: Sequence[ShardKey]) -> int:
-        """How many of these replicas have changes that only a flush of their own makes durable."""
-        return len(self._past_log.keys() & keys)
-
-    @property
-    def makes_durable(self) -> bool:
-        """Whether one append makes the changes of many shards durable."""
         journal = self._log.made if self._log.of_copies else None
-        return journal is not None and not journal.failed
+        return len(keys) if journal is None or journal.failed else len(self._past_log.keys() & keys)
 
     def _logs(self, key: ShardKey) -> bool:
         return self._log.of_copies if key.index == REPLICA else self._log.synced
 
     def _flush(self, keys: Iterable[ShardKey]) -> None:
-        self._log.flush_marks()  # the entries that stood in for them are about to go
+        self._flush_marks()
         super()._flush(keys)
 
-    def _logged(self, key: ShardKey, entry: int, *, durable: bool) -> None:
+    def _entered(self, key: ShardKey, entry: int, *, durable: bool) -> None:
         """:param entry: the number of the change in the log, 0 if it has none."""
         if not entry:
             self._note_past(key)
@@ -54,7 +53,7 @@ class SmallWrites(UndoLog):
     def _recreate(self, key: ShardKey, make: Callable[..., None], *, durable: bool) -> None:
         with self.making((key,)):
             # The commit of another shard can make a thin one durable at any moment.
-            if key.index != REPLICA or self._commits is not None:
+            if key.index != REPLICA or self._is_thin():
                 self._void(key, gone=True)
             make(durable=durable)
             if key.index == REPLICA and not durable:
@@ -81,7 +80,7 @@ class SmallWrites(UndoLog):
         if journal is not None and len(data) <= (REDO_BYTES_MAX if logged else COPY_BYTES_MAX):
             # Bypassing the log after logged changes would cost a flush of the replica, and an entry to cancel them.
             self._checked.write(key, data, offset_bytes=offset_bytes, durable=False)
-            self._logged(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
+            self._entered(key, journal.add(JournalKind.STORE, key, bytes(data), offset=offset_bytes), durable=durable)
             return
         self._checked.write(key, data, offset_bytes=offset_bytes, durable=durable and not logged)
         self._changed_past(key, logged=logged, durable=durable)
@@ -89,7 +88,7 @@ class SmallWrites(UndoLog):
     def _changed_past(self, key: ShardKey, *, logged: bool, durable: bool) -> None:
         """Follows a change of a replica that is not logged. :param logged: the log has older changes of it."""
         if logged:
-            self._log.flush_marks()  # no entry stands in for the mark of this change
+            self._flush_marks()
             self._checked.sync((key,))  # includes the logged changes, which must not be replayed over these bytes
             self._forget_copy(key)
         elif not durable:
@@ -139,7 +138,7 @@ class SmallWrites(UndoLog):
     def sync(self, keys: Iterable[ShardKey]) -> None:
         log = self._log
         if not log.of_copies:
-            log.flush_marks()
+            self._flush_marks()
             self._checked.sync(keys)
             return
         changes = {key: self._past_log.get(key) for key in keys}
@@ -148,6 +147,6 @@ class SmallWrites(UndoLog):
         if journal is None or not journal.commit():
             past = list(changes)
         if past:
-            log.flush_marks()
+            self._flush_marks()
             self._checked.sync(past)
             self._flushed(changes)

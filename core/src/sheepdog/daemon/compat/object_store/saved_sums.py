@@ -22,18 +22,15 @@ MIGRATED_MAX = 8192  # files in one call, which takes a second or two
 class SavedSums:
     """The saved checksums of one store. Its methods are those of ``ChecksumFiles``, and as thread-safe."""
 
-    def __init__(self, files: ChecksumFiles) -> None:
+    def __init__(self, files: ChecksumFiles, engine: ObjectStore) -> None:
         self._files = files
-        self._engine: ChecksumRecords | None = None
+        self._engine = engine if isinstance(engine, ChecksumRecords) else None
         self._unvisited: Iterator[tuple[ShardKey, int | None]] = iter(())
         self.durable, self.started_ns = files.durable, files.started_ns
         self.renew, self.drop_stale = files.renew, files.drop_stale
         self.unreadable = files.unreadable
         self.renaming: set[ShardKey] = set()
         """The shards that are being marked stale or revived. Their files have the new name before they do."""
-
-    def use(self, engine: ObjectStore) -> None:
-        self._engine = engine if isinstance(engine, ChecksumRecords) else None
 
     @property
     def _has_files(self) -> bool:

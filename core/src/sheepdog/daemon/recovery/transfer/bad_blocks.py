@@ -22,7 +22,6 @@ from struct import error as StructError
 import cbor2
 
 from sheepdog.contracts.store import REPLICA, Buffer, ShardKey
-from sheepdog.contracts.store_interfaces import ChecksummedStore
 from sheepdog.daemon.recovery.decide.answers import BadBlocks, Checksums
 from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, block_count, sum_of
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -35,16 +34,10 @@ _INVERSE = 0xFFFFFFFF
 _COUNT, _PAIR = Struct("<H"), Struct("<bI")
 
 
-def _engine(store: LocalStore) -> ChecksummedStore:
-    if not isinstance(store.engine, ChecksummedStore):
-        raise InvalidParameters("this store cannot tell which blocks are bad")
-    return store.engine
-
-
 def read_block(store: LocalStore, key: ShardKey, epoch: int | None, block: int) -> bytes:
     """The block as it is stored, even if it is bad."""
     buffer = memoryview(bytearray(BLOCK_BYTES))
-    return bytes(buffer[: _engine(store).read_unverified(key, epoch, buffer, offset_bytes=block << 12)])
+    return bytes(buffer[: store.checked.read_unverified(key, epoch, buffer, offset_bytes=block << 12)])
 
 
 def read_blocks(
@@ -55,7 +48,7 @@ def read_blocks(
     :param only_good: a bad block is empty.
     """
     try:
-        bad = _engine(store).bad_blocks(key, epoch=epoch) if only_good else {}
+        bad = store.checked.bad_blocks(key, epoch=epoch) if only_good else {}
         return [b"" if block in bad else read_block(store, key, epoch, block) for block in blocks]
     except ObjectNotFound:
         return []
@@ -68,7 +61,7 @@ def find(store: LocalStore, key: ShardKey, epoch: int | None, *, was_torn: bool)
     """
     return {
         block: _checksums(key.index, read_block(store, key, epoch, block), stored, was_torn)
-        for block, stored in _engine(store).bad_blocks(key, epoch=epoch).items()
+        for block, stored in store.checked.bad_blocks(key, epoch=epoch).items()
     }
 
 
