@@ -12,9 +12,12 @@ import pytest
 from hypothesis.internal.conjecture import providers
 from tests import extended, forking, summary
 from tests.commit import head
+from tests.support.vectors import NO_RECORDINGS, VARIABLE
 
 CHECKOUT = Path(__file__).resolve().parent
 EXTENDED = extended.read(extended.LIST.read_text())
+
+pytest.register_assert_rewrite("tests.support.kits")
 
 
 @pytest.fixture(scope="session")
@@ -73,7 +76,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_terminal_summary(terminalreporter) -> None:
-    """Writes the line that ``./check`` prints last."""
+    """Writes the line that ``./check`` prints last, and says if the recordings of the original were missing."""
+    if any(NO_RECORDINGS in str(report.longrepr) for report in terminalreporter.stats.get("skipped", ())):
+        advice = f"To run them, set {VARIABLE} to the directory of the recordings."
+        terminalreporter.write_line(f"Tests against recordings of the original were skipped. {advice}", yellow=True)
     if (path := os.environ.get("SHEEPDOG_TEST_SUMMARY")) and "PYTEST_XDIST_WORKER" not in os.environ:
         Path(path).write_text(summary.line(terminalreporter.stats), encoding="utf-8")
 

@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import Any
 
 import cbor2
+from tests.support.nvme_host import HOST_NQN, NvmeHost
 
 from sheepdog.client.connection import Connection
 from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient
 from sheepdog.errors import SheepdogError
-from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.sheep import free_ports
 from sheepdog.wire import extensions

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from tests.support.nvme_host import HOST_NQN, NvmeHost, blocks, entry, pdu
+
 from sheepdog.client.nbd import NbdClient
-from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost, blocks, entry, pdu
 
 from .classic import sample
 from .fio import FILL

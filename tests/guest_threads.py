@@ -13,9 +13,10 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Protocol, Self
 
+from tests.support.verifying.guest import Guest
+
 from sheepdog.client.volume import ObjectWriteError
 from sheepdog.testing.processes.cluster import wait_until
-from sheepdog.testing.verifying.guest import Guest
 
 HANG_S = 180.0
 PAUSE_S = 0.05  # between the writes of a guest while the test is not waiting for it

@@ -79,16 +79,14 @@ class Content(BuildHookInterface[Any]):
         build_data["shared_data"].update(shared(Path(self.root)))
         sources = [member / "src" for member in members(Path(self.root))]
         core = runpy.run_path(str(Path(self.root) / "core" / "hatch_build.py"))
-        compiled = core["compile_extensions"](Path(self.root) / "core")
+        core["compile_extensions"](Path(self.root) / "core")
         if version == "editable":
             paths = Path(self.directory) / "sheepdog-all.pth"
             paths.parent.mkdir(parents=True, exist_ok=True)
             paths.write_text("".join(f"{source}\n" for source in sources), encoding="utf-8")
             build_data["force_include_editable"] = {str(paths): paths.name}
             return
-        self._stubs = core["add_stubs"](Path(self.root) / "core", build_data)
-        if compiled:
-            core["mark_platform"](build_data)
+        core["mark_platform"](build_data)
         for source in sources:
             for package in source.iterdir():
                 if (package / "__init__.py").exists():

@@ -17,9 +17,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
+from tests.support.vectors import Frame, frames, pattern
+
 from sheepdog.encryption.luks import HEAD_BYTES
 from sheepdog.encryption.mark import MARK_BYTES
-from sheepdog.testing.vectors import Frame, frames, pattern
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog import classic
 

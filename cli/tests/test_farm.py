@@ -9,6 +9,7 @@ import cbor2
 import pytest
 import replay
 from clusters import Cluster
+from tests.support.vectors import load_json, pattern, unpack_archive, vectors_path
 
 from sheepdog.client.cluster_snapshots.farm import Farm, FarmError
 from sheepdog.model.clusterinfo import ClusterInfo
@@ -16,7 +17,6 @@ from sheepdog.model.farm import SnapshotLog, TrunkEntry
 from sheepdog.model.health import AbsentVdi
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.model.vid_bitmap import VidBitmap
-from sheepdog.testing.vectors import load_json, pattern, unpack_archive, vectors_path
 from sheepdog.wire.extensions import VOLUMES_AWAY
 from sheepdog.wire.opcodes import Op
 

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 import replay
 from replay import recorded_stdin
-
-from sheepdog.testing.vectors import find_vectors, session_index, vectors_path
+from tests.support.vectors import find_vectors, session_index, vectors_path
 
 # Requests of these sessions run in parallel in the original, so only their set is compared.
 PARALLEL = ("vdi-check-", "cluster-check-", "cluster-snapshot-save-", "cluster-snapshot-load-")

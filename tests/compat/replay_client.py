@@ -19,12 +19,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from struct import unpack_from
 
+from tests.support.vectors import expand, vectors_path
+
 from sheepdog.model.epochs import EPOCH_LOG_HEAD_BYTES
 from sheepdog.model.ids import is_attribute, is_inode
 from sheepdog.model.node import NODE_BYTES, Node, unpack_nodes
 from sheepdog.model.ring import Ring
 from sheepdog.model.vdi_state import VDI_STATE_BYTES
-from sheepdog.testing.vectors import expand, vectors_path
 from sheepdog.wire.header import HEADER_BYTES
 from sheepdog.wire.opcodes import Op, op_name
 from sheepdog.wire.payloads import MD_INFO_BYTES, RECOVERY_STATE_BYTES, MdInfo, Stat

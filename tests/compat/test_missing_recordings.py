@@ -4,10 +4,10 @@ import os
 import subprocess
 import sys
 
-from sheepdog.testing.vectors import VARIABLE
+from tests.support.vectors import VARIABLE
 
 TESTS = """
-from sheepdog.testing.vectors import vectors, vectors_path
+from tests.support.vectors import vectors, vectors_path
 
 def test_numbers():
     assert vectors()["rings"]
@@ -19,7 +19,17 @@ def test_recordings():
 
 def run(checkout, tmp_path, recordings):
     (tmp_path / "test_it.py").write_text(TESTS)
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", tmp_path / "test_it.py"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-p",
+        "conftest",
+        tmp_path / "test_it.py",
+    ]
     environment = {**os.environ, VARIABLE: recordings, "CI": "true", "PYTEST_ADDOPTS": ""}
     return subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True).stdout
 

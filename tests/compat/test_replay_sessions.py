@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
+from tests.support.vectors import find_vectors, session_index, vectors_path
 
 from sheepdog.client import admin
 from sheepdog.model.node import Node
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog.testing.vectors import find_vectors, session_index, vectors_path
 from sheepdog.toolkit.filestore.disk import WEIGHT_ATTRIBUTE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import pack_names, pack_paths

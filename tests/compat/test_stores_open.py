@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from tests.support.vectors import find_vectors, store_facts, store_names, unpack_store, vectors_path
 
 import sheepdog_store_plain
 import sheepdog_store_tree
 from sheepdog.api import DiskRing, ShardKey, StoreOptions
 from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, parse_path, usable_disks
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.testing.vectors import find_vectors, store_facts, store_names, unpack_store, vectors_path
 
 HOOKS = {
     "plain": sheepdog_store_plain.sheepdog_object_store,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 
-from sheepdog.testing.verifying.guest import Change, Guest
-from sheepdog.testing.verifying.history import History
+from tests.support.verifying.guest import Change, Guest
+from tests.support.verifying.history import History
 
 from .clock import NEVER, wall
 

@@ -16,9 +16,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from tests.support.linux_guest import LinuxGuest, Wire, build_guest_image
 
 from sheepdog.testing.processes.boot_image import NoBootImage
-from sheepdog.testing.processes.linux_guest import LinuxGuest, Wire, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 from sheepdog_cli import devices
 from sheepdog_cli.service import unit_text

@@ -39,6 +39,8 @@ with instrumented:
     import anyio
     import cbor2
     import management_targets
+    from tests.support import nvme_host
+    from tests.support.fakes.store import MemoryMedium, MemoryStore
 
     from sheepdog.api import (
         ChapSecret,
@@ -53,9 +55,7 @@ with instrumented:
     from sheepdog.daemon.storage import journal_files
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
-    from sheepdog.testing import nvme_host
     from sheepdog.testing.fakes.host_paths import MemoryHostPaths
-    from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
     from sheepdog.testing.fakes.volumes import MemoryVolumes
     from sheepdog.testing.kits.store import get
     from sheepdog.toolkit.filestore.store import FileStore

@@ -13,12 +13,12 @@ from functools import cache
 
 import cbor2
 import trio
+from tests.support import asgi
+from tests.support.simulation.bugs import raising_logged_bugs
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.client.management import Management, SheepdogError
 from sheepdog.model.schedule import Schedule
-from sheepdog.testing import asgi
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.bugs import raising_logged_bugs
 from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER

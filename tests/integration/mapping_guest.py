@@ -8,9 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.linux_guest import HOST, LinuxGuest, build_guest_image
+
 from sheepdog.testing.processes.boot_image import NoBootImage
 from sheepdog.testing.processes.cluster import SheepCluster
-from sheepdog.testing.processes.linux_guest import HOST, LinuxGuest, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 
 DOG = f"{sys.executable} -m sheepdog_cli.dog"

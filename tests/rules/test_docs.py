@@ -27,13 +27,12 @@ commands = runpy.run_path(str(CHECKOUT / "tools" / "commandreference.py"))
 
 @cache
 def sources():
-    """The text of every source file by its path, without this file and the plugins of old releases."""
+    """The text of every source file by its path, without this file."""
     paths = [path for folder in SOURCE_FOLDERS for path in sorted((CHECKOUT / folder).rglob("*"))]
     return {
         path.relative_to(CHECKOUT): path.read_text(encoding="utf-8")
         for path in paths
         if path.suffix in SOURCE_SUFFIXES and path.is_file() and path != Path(__file__).resolve()
-        if "plugins_0_1_0" not in path.parts
     }
 
 

@@ -14,7 +14,7 @@ ALLOWED = {
     "core/src/sheepdog/toolkit/filestore/io.py": (1, "direct I/O, which leaves a short read to the page cache"),
     "core/src/sheepdog/toolkit/linux.py": (2, "a cached read and a copy, whose callers go on with the rest"),
     "core/src/sheepdog/toolkit/net/file_ranges.py": (2, "sendfile, whose callers go on with the rest"),
-    "core/src/sheepdog/testing/fakes/bad_sectors.py": (2, "it makes reads short"),
+    "tests/support/fakes/bad_sectors.py": (2, "it makes reads short"),
     "core/src/sheepdog/testing/kits/cluster_worker.py": (1, "a pipe"),
     "core/src/sheepdog/testing/kits/store_interface_checks.py": (3, "assertions about the bytes"),
     "cli/src/sheepdog_cli/dog/images/opening.py": (2, "streams, which are read until they give nothing"),

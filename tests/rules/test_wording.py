@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from .syntax import strings
-from .test_released_names import LINES
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [ROOT / "core/src", ROOT / "cli/src", *sorted(ROOT.glob("plugins/*/src"))]
@@ -55,7 +54,8 @@ FIXED = (
 TRIPLE_QUOTES_OR_COMMENT = re.compile(r'(^ *r?)?"""(.*?)"""|(?:^ *|  )# ([^\n]*)', re.DOTALL | re.MULTILINE)
 NAMES = re.compile(r"``.*?``|:param \w+:", re.DOTALL)
 
-OLD_WORDING = "tests/compat/plugins_0_1_0/"  # these plugins stay as they were released
+
+PUBLIC_MODULES = ("sheepdog.api", "sheepdog.modules", "sheepdog.client.api", "sheepdog.client.management")
 
 BANNED_IN_NAMES = {
     r"aside": "stale",
@@ -138,9 +138,8 @@ def interface(value: object) -> set[str]:
 def released() -> dict[Path | str, set[str]]:
     """The released names by the file that defines them, and the interface of each released class by its name."""
     found = defaultdict(set)
-    for module_name, _, names in LINES:
-        module = importlib.import_module(module_name)
-        for name in names.split():
+    for module in map(importlib.import_module, PUBLIC_MODULES):
+        for name in module.__all__:
             value = getattr(module, name)
             home = sys.modules[value.__module__] if inspect.isclass(value) or inspect.isfunction(value) else module
             found[Path(getattr(home, "__file__", ""))] |= {name, *interface(value)}
@@ -216,7 +215,7 @@ def test_docstrings_and_comments():
     for top in ("core", "cli", "plugins", "tests", "benchmarks", "examples", "tools"):
         for path in sorted((ROOT / top).rglob("*.py")):
             source, name = path.read_text(encoding="utf-8"), str(path.relative_to(ROOT))
-            for offset, text in () if name.startswith(OLD_WORDING) else explanations(source):
+            for offset, text in explanations(source):
                 found += [f"{name}:{len(source[: offset + 1].splitlines())}: {fault}" for fault in faults(text)]
 
     assert not found, "\n".join(found)

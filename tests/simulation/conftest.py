@@ -3,8 +3,7 @@
 import os
 
 import pytest
-
-from sheepdog.testing.simulation import virtual_time
+from tests.support.simulation import virtual_time
 
 from . import shortcuts
 from .real_stores import real_stores

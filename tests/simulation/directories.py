@@ -8,6 +8,8 @@ import subprocess
 from dataclasses import replace
 from functools import partial
 
+from tests.support.simulation.cluster import SimulatedSheep
+
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.lost_writes import losses_of
@@ -18,7 +20,6 @@ from sheepdog.daemon.storage.disk_survey import survey
 from sheepdog.daemon.storage.small_writes import SmallWriteLog
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 
 LOG_BYTES = 2 << 20
 THIN = DiskConfig(ctime=1, flags=ClusterFlag.THIN)

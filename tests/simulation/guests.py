@@ -1,9 +1,9 @@
 """Guests that use a volume as NBD clients do: through volumes that their sheep have open."""
 
 import trio
+from tests.support.verifying import guest as verifying
 
 from sheepdog.contracts.services import completed
-from sheepdog.testing.verifying import guest as verifying
 
 MiB, BLOCK = 1 << 20, 4096
 ZEROS = bytes(BLOCK)

@@ -1,10 +1,10 @@
 """Runs scenarios that use the management API of a simulated cluster."""
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.client.management import Management
 from sheepdog.contracts.services import completed
-from sheepdog.testing.simulation import simulate
 
 MiB = 1 << 20
 

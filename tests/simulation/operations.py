@@ -5,14 +5,14 @@ from __future__ import annotations
 import cbor2
 import pytest
 import trio
+from tests.support.fakes.cluster import MemorySession
+from tests.support.simulation.cluster import Simulation, simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.hosts import NodeState
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.fakes.cluster import MemorySession
-from sheepdog.testing.simulation import Simulation, simulate
-from sheepdog.testing.simulation.workload import Workload
 from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.header import Request
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -7,6 +7,9 @@ from typing import Any
 
 import pytest
 import trio
+from tests.support.fakes.store import MemoryMedium
+from tests.support.simulation.cluster import Simulation
+from tests.support.simulation.host_parts import SimulatedNotes, SimulatedStoreDirectory
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.identity import Identity
@@ -15,8 +18,6 @@ from sheepdog.errors import JoinRefused
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.fakes.store import MemoryMedium
-from sheepdog.testing.simulation import SimulatedNotes, SimulatedStoreDirectory, Simulation
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 

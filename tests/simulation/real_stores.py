@@ -3,9 +3,10 @@
 from contextlib import contextmanager
 from itertools import count
 
+from tests.support.simulation.cluster import SimulatedSheep
+
 from sheepdog.contracts.store import DiskInfo, StoreOptions, Usage
 from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.toolkit.filestore.disk import Disk
 from sheepdog_store_packs import sheepdog_object_store
 from sheepdog_store_packs.files import PackFiles

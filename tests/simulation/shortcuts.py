@@ -17,8 +17,7 @@ from typing import Any
 import anyio
 import trio
 from anyio._backends._trio import TaskGroup
-
-from sheepdog.testing.simulation.virtual_time import VirtualClock
+from tests.support.simulation.virtual_time import VirtualClock
 
 YOUNG_OBJECTS_MAX = 50_000  # before a garbage collection; most objects of a request are freed long before that
 

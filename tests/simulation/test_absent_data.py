@@ -2,11 +2,11 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.admin.admin import Admin
 from sheepdog.daemon.recovery.run.completion import Completion
 from sheepdog.model.clusterinfo import ClusterStatus
-from sheepdog.testing.simulation import simulate
 
 from .managing import api
 from .test_summaries import Disk

@@ -3,11 +3,11 @@
 import cbor2
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.errors import NotAttached, SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.extensions import VOLUME_ORDER
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.runtime.awaiting import result_of
@@ -14,7 +15,6 @@ from sheepdog.daemon.scrub.scrub import CATCH_UP_S, REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.wire.results import Result
 from sheepdog_store_packs.testing import packed_shards
 

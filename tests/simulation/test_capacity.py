@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog.model.capacity import Capacity
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import SimulatedSheep
 
 from .operations import KINDS, OBJECTS, Refused, Site, run
 from .outages import POLICY_2_1

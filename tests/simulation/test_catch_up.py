@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
 from sheepdog.daemon.recovery.run.catch_up import CatchUp
@@ -12,7 +13,6 @@ from sheepdog.errors import StoreFull
 from sheepdog.model.health_details import Detail
 from sheepdog.model.ids import data_oid, is_data
 from sheepdog.model.settings import ASIDE, SICK_HOSTS
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_store_packs import commits
 
 from .guests import BLOCK

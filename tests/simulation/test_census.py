@@ -4,6 +4,7 @@ from dataclasses import astuple
 
 import pytest
 import trio
+from tests.support.fakes.store import MemoryStore
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.census import counting, inventory
@@ -11,7 +12,6 @@ from sheepdog.daemon.census.members import Members
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, VMSTATE_OBJECTS_MAX
-from sheepdog.testing.fakes.store import MemoryStore
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Op
 

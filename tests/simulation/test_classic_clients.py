@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import trio
+from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
@@ -20,7 +21,6 @@ from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import SHORT_INODE_BYTES, map_offset
 from sheepdog.model.vdi_state import LockType
-from sheepdog.testing.simulation import Simulation, simulate
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import VdiRequest, pack_names

@@ -4,6 +4,9 @@ from contextlib import suppress
 
 import pytest
 import trio
+from tests.support.fakes.store import MemoryStore
+from tests.support.simulation import cluster
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.volume_io import object_requests
@@ -13,8 +16,6 @@ from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_data, vid_of
 from sheepdog.model.inode import map_offset
 from sheepdog.model.overlays import LEVEL_SHIFT, is_overlay, is_overlay_of
-from sheepdog.testing.fakes.store import MemoryStore
-from sheepdog.testing.simulation import cluster, simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.results import Result

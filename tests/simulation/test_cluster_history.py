@@ -2,11 +2,11 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, Guest, make_disk
 

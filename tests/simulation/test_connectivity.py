@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.cluster import connectivity
 from sheepdog.daemon.cluster.transfer import FrozenStates
-from sheepdog.testing.simulation import simulate
 
 from .guests import BLOCK, Guest, MiB, make_disk
 

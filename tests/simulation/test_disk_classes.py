@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.errors import InvalidParameters
@@ -14,7 +15,6 @@ from sheepdog.management.api import Management
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.simulation import SimulatedSheep
 
 from .cases import seeds
 from .guests import Guest, SharedDisk

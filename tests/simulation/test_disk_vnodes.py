@@ -2,10 +2,10 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.model.node import VnodeMode
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.workload import Workload
 
 GiB = 1 << 30
 

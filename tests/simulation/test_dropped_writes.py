@@ -3,9 +3,9 @@
 import shutil
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 
 from .outages import SIZE, Scene
 from .test_lost_logs import BLOCK, machines  # noqa: F401  a fixture

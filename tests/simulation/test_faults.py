@@ -8,14 +8,15 @@ import os
 
 import pytest
 import trio
+from tests.support.simulation import virtual_time
+from tests.support.simulation.cluster import SimulationFailed, simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.daemon.objects import leases, volume_leases
 from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.objects.fanout import FanOut
 from sheepdog.daemon.recovery.run import lister
 from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
-from sheepdog.testing.simulation import SimulationFailed, simulate, virtual_time
-from sheepdog.testing.simulation.workload import Workload
 
 from .cases import seeds, slow_except
 from .reaching import reaching, until

@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.requests.fencing import FENCE_S, FENCE_S_MAX, Fences
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 

@@ -3,9 +3,10 @@
 from functools import partial
 
 import trio
+from tests.support.simulation import cluster
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.frontend import FrontEnd
-from sheepdog.testing.simulation import cluster, simulate
 
 from .outages import survive_ends
 

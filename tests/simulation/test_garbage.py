@@ -7,8 +7,8 @@ import gc
 from contextlib import contextmanager
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
-from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .managing import MiB, read, write

@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 import trio
+from tests.support.simulation.cluster import Simulation, simulate
 
 import sheepdog
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.simulation import Simulation, simulate
 
 SEED = 1
 MiB = 1 << 20

@@ -4,8 +4,8 @@ from uuid import UUID
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
-from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .guests import Guest, make_disk

@@ -2,12 +2,12 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
 from sheepdog.daemon.objects.striped_undo import ShardUndo
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy
 

@@ -3,8 +3,7 @@
 from dataclasses import replace
 
 import pytest
-
-from sheepdog.testing.simulation import simulate
+from tests.support.simulation.cluster import simulate
 
 from .guests import BLOCK, ZEROS, Guest, MiB
 

@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster.barrier import PATIENCE_S
@@ -23,7 +24,6 @@ from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Response
 from sheepdog.wire.results import Result
 

@@ -2,13 +2,13 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.cluster import messages
 from sheepdog.daemon.volume_io.object_requests import Part
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.results import Result
 
 from .cases import slow_except

@@ -4,13 +4,13 @@ from contextlib import suppress
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.errors import Throttled
 from sheepdog.model.ids import data_oid
 from sheepdog.model.rates import Rate
 from sheepdog.model.settings import LIMIT, Change
-from sheepdog.testing.simulation import simulate
 
 from .managing import on_cluster
 

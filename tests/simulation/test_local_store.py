@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep, simulate
 
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
@@ -15,12 +16,9 @@ from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.lost_writes import losses_of, note_torn_log
 from sheepdog.daemon.recovery.records.change_record import ChangeRecord
 from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.recovery.transfer import fingerprints
 from sheepdog.daemon.storage import opening
 from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds
@@ -117,7 +115,6 @@ def test_scrub_finds_an_outdated_replica(machines, monkeypatch):
     simulate(1, scenario, setup="init")
 
 
-@pytest.mark.skipif(not fingerprints.AVAILABLE, reason="needs the C extension")
 def test_scrub_reports_shards_that_do_not_fit(machines):
     """A shard that has missed a change matches its own checksums. The scrub names its object, and no other."""
 

@@ -2,10 +2,10 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.errors import ObjectNotFound, SessionLost
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 
 from .guests import make_disk
 

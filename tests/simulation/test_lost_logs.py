@@ -6,12 +6,11 @@ from functools import partial
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep, simulate
 
 from sheepdog.daemon.storage import opening
 from sheepdog.errors import ConfigError
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds

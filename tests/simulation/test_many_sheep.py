@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.daemon.requests.peers import PeerPool
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
-from sheepdog.testing.simulation import Simulation, simulate
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import Op
 

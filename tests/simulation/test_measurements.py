@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 import trio
+from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.measurements import Measurements
 from sheepdog.contracts.services import Volume, completed
 from sheepdog.daemon.catalog.commands import How, Which
 from sheepdog.daemon.sheep import Sheep
-from sheepdog.testing.simulation import Simulation, simulate
 
 MiB = 1 << 20
 BLOCK = 4096

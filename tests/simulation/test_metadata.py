@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulationFailed
 
 from sheepdog.daemon.catalog.vid_rows import VidRows
 from sheepdog.daemon.cluster.barrier import Barrier
@@ -14,7 +15,6 @@ from sheepdog.daemon.metadata.rows import Rows
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.settings import LABELS, Change
-from sheepdog.testing.simulation.cluster import SimulationFailed
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 

@@ -4,10 +4,10 @@ import logging
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.daemon.requests.peers import ANSWER_S, CONNECT_S
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.workload import Workload
 
 COPIES = 3
 

@@ -1,10 +1,10 @@
 """The members change between the creation of objects and their entries in the map."""
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import MAP_OFFSET
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy

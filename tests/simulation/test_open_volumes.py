@@ -5,10 +5,10 @@ from contextlib import nullcontext
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except

@@ -13,6 +13,7 @@ import time
 from collections import Counter
 
 import pytest
+from tests.support.simulation.cluster import SimulationFailed
 
 from sheepdog.daemon.admin.hosts.survey import Surveyor
 from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
@@ -20,7 +21,6 @@ from sheepdog.daemon.recovery.run.lister import Lister
 from sheepdog.daemon.recovery.run.purge import Purger
 from sheepdog.model import health
 from sheepdog.model.census import RedundancyInUse
-from sheepdog.testing.simulation.cluster import SimulationFailed
 from sheepdog_module_hosts.maintenance import HostMaintenance
 
 from .cases import seeds

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulationFailed
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.catalog.vdi import Vdis
@@ -18,7 +19,6 @@ from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
 from sheepdog.errors import ObjectNotFound, RequestError, TransportError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.simulation import SimulationFailed
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

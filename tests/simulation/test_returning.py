@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from tests.support.fakes.cluster import MemoryDriver
+from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.fakes.cluster import MemoryDriver
-from sheepdog.testing.simulation import Simulation, simulate
 
 OBJECTS = 20
 

@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 import trio
+from tests.support.verifying import guest as verifying
 
 from sheepdog.errors import SheepdogError
-from sheepdog.testing.verifying import guest as verifying
 
 from .cases import seeds
 from .guests import BLOCK, Guest, MiB, make_disk

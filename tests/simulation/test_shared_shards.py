@@ -3,18 +3,17 @@
 import random
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.recovery.transfer import batches, fingerprints
+from sheepdog.daemon.recovery.transfer import batches
 from sheepdog.errors import InvalidParameters
-from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import slow_except
 from .managing import MiB, api, read, write
 from .real_stores import real_stores
 
-pytestmark = pytest.mark.skipif(not fingerprints.AVAILABLE, reason="needs the C extension")
 SNAPSHOTS, SIZE = 6, MiB
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import trio
+from tests.support.fakes.store import MemoryStore
 
 from sheepdog.daemon.requests import latencies
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.store import MemoryStore
 
 from .cases import seeds
 from .operations import Site, run

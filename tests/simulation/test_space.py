@@ -4,12 +4,12 @@ import itertools
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.admin import space
 from sheepdog.daemon.interfaces import RecoveryStatus
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.clusterinfo import ClusterFlag
-from sheepdog.testing.simulation import simulate
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .guests import BLOCK, Guest, MiB

@@ -4,6 +4,8 @@ from contextlib import suppress
 
 import pytest
 import trio
+from tests.support.fakes.cluster import MemorySession
+from tests.support.simulation.host_parts import SimulatedStoreDirectory
 
 from sheepdog.daemon.catalog import spending
 from sheepdog.daemon.catalog.spending import Spending
@@ -16,8 +18,6 @@ from sheepdog.model.attribute import Attribute
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, index_of, inode_oid, is_inode, ledger_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
-from sheepdog.testing.fakes.cluster import MemorySession
-from sheepdog.testing.simulation import SimulatedStoreDirectory
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import VdiStateRequest

@@ -4,6 +4,7 @@ from copy import copy
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep, simulate
 
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.daemon.admin.admin import Admin
@@ -15,8 +16,6 @@ from sheepdog.daemon.recovery.run.passes import Passes
 from sheepdog.daemon.recovery.run.planner import Planner
 from sheepdog.daemon.recovery.run.returning import SavedProgress
 from sheepdog.model.ids import data_oid, vid_of
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

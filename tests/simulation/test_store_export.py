@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog import plugins
 from sheepdog.daemon.storage.offline import node as offline
 from sheepdog.encryption import keyslots
 from sheepdog.encryption.luks import HEAD_BYTES, Header
 from sheepdog.errors import SheepdogError
-from sheepdog.testing.simulation import simulate
 from sheepdog_cli.dog import classic
 
 from .cases import seeds

@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 import trio
+from tests.support.verifying import guest as verifying
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import leases
 from sheepdog.model.ids import inode_oid, is_data, vid_of
-from sheepdog.testing.verifying import guest as verifying
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec.scheme import ErasureScheme
 

@@ -2,11 +2,11 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects import leases
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except

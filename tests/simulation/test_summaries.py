@@ -9,6 +9,8 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep, SimulationFailed, simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.census.service import Censuses
@@ -24,9 +26,6 @@ from sheepdog.daemon.recovery.transfer.serve import VersionServer
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
-from sheepdog.testing.simulation import SimulationFailed, simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
-from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds

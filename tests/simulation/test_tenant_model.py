@@ -17,13 +17,13 @@ from uuid import UUID
 
 import pytest
 import trio
+from tests.support import asgi
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.api import HttpUser, read_http_users
 from sheepdog.client.management import Job, Scope
 from sheepdog.contracts.services import completed
 from sheepdog.model.http_users import VOLUME_BYTES, VOLUME_NAME, pack_users
-from sheepdog.testing import asgi
-from sheepdog.testing.simulation import simulate
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.layout import PRIVATE
 from sheepdog_frontend_nbd.exports import open_requested

@@ -8,9 +8,9 @@ import random
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
-from sheepdog.testing.simulation import simulate
 
 from .cases import seeds, slow_except
 

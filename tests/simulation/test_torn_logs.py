@@ -3,13 +3,12 @@
 import os
 
 import pytest
+from tests.support.simulation.cluster import SimulatedSheep, simulate
 
 from sheepdog.daemon.storage.log_ends import LogEnds
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind, scan
 from sheepdog.model.ring import Ring
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_packs import log_format
 from sheepdog_store_packs.log import WriteLog

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.support.fakes.cluster import MemoryDriver, MemorySession
+from tests.support.simulation.cluster import SimulatedSheep, simulate
+from tests.support.simulation.workload import Workload
 
 from sheepdog.daemon.requests.probes import Probes
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Facts, Member, judge
-from sheepdog.testing.fakes.cluster import MemoryDriver, MemorySession
-from sheepdog.testing.simulation import SimulatedSheep, simulate
-from sheepdog.testing.simulation.workload import Workload
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import slow_except

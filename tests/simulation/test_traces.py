@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 import trio
+from tests.support.simulation.client import SimulatedClient
+from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.traces import Span
 from sheepdog.daemon.objects import leases
 from sheepdog.daemon.volume_io.tracing import TracedVolumes
-from sheepdog.testing.simulation import Simulation, simulate
-from sheepdog.testing.simulation.client import SimulatedClient
 
 MiB = 1 << 20
 BLOCK = 4096

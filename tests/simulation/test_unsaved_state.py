@@ -4,11 +4,11 @@ from unittest.mock import Mock
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulationFailed, simulate
 
 from sheepdog.daemon.identity import CRASHED
 from sheepdog.daemon.recovery.records import notes
 from sheepdog.errors import ConfigError
-from sheepdog.testing.simulation import SimulationFailed, simulate
 
 from .outages import Scene, survive_ends
 

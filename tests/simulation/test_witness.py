@@ -2,10 +2,10 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog.daemon.admin.admin import FORCE_RECOVER
 from sheepdog.errors import RequestError, SheepdogError
-from sheepdog.testing.simulation.cluster import SimulatedSheep
 
 from .guests import BLOCK, Guest, MiB
 from .managing import api

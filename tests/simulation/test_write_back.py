@@ -2,13 +2,13 @@
 
 import pytest
 import trio
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import REPLICA, ShardKey
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.settings import CACHE, REMOVED, WRITE_BACK, Change
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Flag, Op
 from sheepdog.wire.payloads import VdiRequest, pack_names

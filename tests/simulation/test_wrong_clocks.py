@@ -4,12 +4,11 @@ import ssl
 
 import pytest
 import trio
+from tests.support.simulation.cluster import SimulationFailed, simulate
 
 from sheepdog.daemon.cluster import joining, messages
 from sheepdog.daemon.requests.trust import EXPIRED
 from sheepdog.errors import NotTrusted
-from sheepdog.testing.simulation import simulate
-from sheepdog.testing.simulation.cluster import SimulationFailed
 
 from .outages import Scene
 

@@ -1,7 +1,7 @@
 """Everything that a command plugin may import from ``sheepdog_cli``.
 
 A command plugin adds commands to ``dog``; docs/reference/plugins.md describes how. The names here follow the
-version of the plugin API, as those of ``sheepdog.api`` do. That page says which exist only since 1.3.
+version of the plugin API, as those of ``sheepdog.api`` do.
 """
 
 from sheepdog.model.policy import redundancy_text as format_redundancy

@@ -57,10 +57,10 @@ class SheepdogError(Exception):
     """The id of the object that could not be written, if that was the cause."""
 
     objects: tuple[int, ...] = ()
-    """The ids of the objects that the failed request needed, if they are known (since API 1.5)."""
+    """The ids of the objects that the failed request needed, if they are known."""
 
     absent: str = ""
-    """Names the hosts or disks that are away and may have the data. The message ends with it (since API 1.5)."""
+    """Names the hosts or disks that are away and may have the data. The message ends with it."""
 
 
 class ConfigError(SheepdogError):
@@ -235,7 +235,7 @@ class VdiLocked(RequestError):
 
 
 class NotAttached(VdiLocked):
-    """The volume is restricted, and not attached to the client's host (since API 1.2)."""
+    """The volume is restricted, and not attached to the client's host."""
 
     result = 0xD2
 
@@ -259,7 +259,7 @@ class KeyMissing(RequestError):
 
 
 class Throttled(RequestError):
-    """The volume's I/O limit has held the request for too long. Nothing was done; repeat it (since API 1.3)."""
+    """The volume's I/O limit has held the request for too long. Nothing was done; repeat it."""
 
     result = 0x8F
     retryable = True
@@ -274,7 +274,7 @@ class TransportError(SheepdogError):
 
 
 class NotTrusted(TransportError):
-    """The peer cannot prove the required identity (since API 1.1)."""
+    """The peer cannot prove the required identity."""
 
     retryable = False
 

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 
 import anyio
 import pytest
+from tests.support.fakes.cluster import MemoryCluster, nodes_of
 
 from sheepdog.contracts.cluster import ClusterDriver, Delivered, Joined, Left
 from sheepdog.errors import ClusterUnavailable, ConfigError, SessionLost
 from sheepdog.model.node import Node
-from sheepdog.testing.fakes.cluster import MemoryCluster, nodes_of
 from sheepdog.testing.kits.cluster import ClusterFactory, ClusterKit, assert_one_order, kit_node, payloads, settle
 from sheepdog.testing.kits.cluster_worker import KitCluster, SessionMember
 

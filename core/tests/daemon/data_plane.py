@@ -10,6 +10,7 @@ import anyio
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.daemon.compat.classic_clients.object_requests import ClientRequests
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.objects.data_path import DataPath
 from sheepdog.daemon.objects.divergent import DivergentObjects
 from sheepdog.daemon.objects.placement import Placer
@@ -65,7 +66,7 @@ class Plane:
             self.peers,
         )
         self.store = store
-        store = store if isinstance(store, LocalStore) else LocalStore(store)
+        store = store if isinstance(store, LocalStore) else adapted(store)
         notes = Notes()
         self.scrubber = None  # a test may add one
         alone = ShardObservers()

@@ -3,11 +3,11 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import store_facts, store_files
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model.attribute import ATTRIBUTE_BYTES, Attribute
 from sheepdog.model.ids import format_oid, is_attribute
-from sheepdog.testing.vectors import store_facts, store_files
 
 TEXT = st.binary(max_size=255).filter(lambda text: b"\0" not in text)
 ATTRIBUTES = st.builds(

@@ -6,11 +6,11 @@ import io
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import backup_stream, load_json, pattern
 
 from sheepdog.errors import ProtocolError
 from sheepdog.model import backup
 from sheepdog.model.backup import BackupRecord
-from sheepdog.testing.vectors import backup_stream, load_json, pattern
 
 
 def entries():

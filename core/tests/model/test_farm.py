@@ -5,12 +5,12 @@ import hashlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import archive_members, load_json, vectors_path
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model import farm, ids
 from sheepdog.model.farm import SnapshotLog, SnapshotRecord, TrunkEntry
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
-from sheepdog.testing.vectors import archive_members, load_json, vectors_path
 
 DIGESTS = st.binary(min_size=20, max_size=20)
 U8 = st.integers(0, 255)

@@ -2,9 +2,9 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import vectors
 
 from sheepdog.model import hashing
-from sheepdog.testing.vectors import vectors
 
 
 def test_names():

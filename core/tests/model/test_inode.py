@@ -5,11 +5,11 @@ import hashlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import expand, vectors
 
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.model import inode
 from sheepdog.model.inode import InodeHeader
-from sheepdog.testing.vectors import expand, vectors
 
 NAMES = st.binary(max_size=255).filter(lambda name: b"\0" not in name)
 U64 = st.integers(0, (1 << 64) - 1)

@@ -5,6 +5,7 @@ import hashlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import store_facts, store_files
 
 from sheepdog.errors import ProtocolError
 from sheepdog.model.journal_entry import (
@@ -16,7 +17,6 @@ from sheepdog.model.journal_entry import (
     has_one_wrong_bit,
     scan,
 )
-from sheepdog.testing.vectors import store_facts, store_files
 
 U64 = st.integers(0, (1 << 64) - 1)
 ENTRIES = st.one_of(

@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import vectors
 
 from sheepdog.errors import ConfigError, ProtocolError
 from sheepdog.model.node import (
@@ -16,7 +17,6 @@ from sheepdog.model.node import (
     parse_address,
     unpack_nodes,
 )
-from sheepdog.testing.vectors import vectors
 
 ADDRESSES = st.binary(min_size=16, max_size=16)
 PORTS = st.integers(0, 0xFFFF)

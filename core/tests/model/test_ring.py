@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.vectors import vectors
 
 from sheepdog.model import ring as rings
 from sheepdog.model.hashing import hash_oid
 from sheepdog.model.node import Node, NodeId
 from sheepdog.model.ring import DiskRing, Ring, auto_vnodes
-from sheepdog.testing.vectors import vectors
 
 OIDS = st.integers(0, (1 << 64) - 1)
 COPIES = st.integers(1, 6)

@@ -4,13 +4,13 @@ import hashlib
 import os
 
 import pytest
+from tests.support.vectors import store_facts, store_files, unpack_store
 
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord, parse_epoch_file_name
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, InodeHeader
 from sheepdog.model.ring import DiskRing, Ring, auto_vnodes
-from sheepdog.testing.vectors import store_facts, store_files, unpack_store
 
 STORES = [
     "four-nodes-stale-killed",

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.vectors import vectors
 
 from sheepdog.errors import RequestError, StoreError, TagNotFound, VdiNotFound
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.vdi_lookup import LookupOutcome, lookup
 from sheepdog.model.vid_bitmap import VidBitmap
-from sheepdog.testing.vectors import vectors
 
 
 def run(steps, read_header):

@@ -6,9 +6,9 @@ import anyio
 import pytest
 import trio
 import trio.testing
+from tests.support.fakes.transport import MemoryNetwork
 
 from sheepdog.errors import TransportError
-from sheepdog.testing.fakes.transport import MemoryNetwork
 from sheepdog.testing.kits.transport import ASYNCIO, TRIO, RecordingReceiver, TransportKit, noise, until
 
 

@@ -3,9 +3,8 @@
 import random
 
 import pytest
-
-from sheepdog.testing.verifying.guest import Guest
-from sheepdog.testing.verifying.history import DISAGREEMENT, LATE_WRITE, STALE_READ, UNKNOWN_DATA, History
+from tests.support.verifying.guest import Guest
+from tests.support.verifying.history import DISAGREEMENT, LATE_WRITE, STALE_READ, UNKNOWN_DATA, History
 
 BLOCK = 4096
 

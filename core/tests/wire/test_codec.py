@@ -7,9 +7,9 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.vectors import vectors_path
 
 from sheepdog.errors import ProtocolError
-from sheepdog.testing.vectors import vectors_path
 from sheepdog.wire.codec import (
     BODY_BYTES_MAX,
     DIRECT_BYTES_MIN,

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+from tests.support.vectors import exchanges, session_names
 
 from sheepdog.model import ids, inode
 from sheepdog.model.attribute import Attribute
@@ -17,7 +18,6 @@ from sheepdog.model.inode import InodeHeader
 from sheepdog.model.node import pack_nodes, unpack_nodes
 from sheepdog.model.vdi_state import pack_vdi_states, unpack_vdi_states
 from sheepdog.model.vid_bitmap import VidBitmap
-from sheepdog.testing.vectors import exchanges, session_names
 from sheepdog.wire import payloads as p
 from sheepdog.wire.opcodes import OP_TABLE, Op
 

@@ -14,9 +14,9 @@ from cinder.volume import group_types, qos_specs, volume_types
 from cinder.volume.api import API as VolumeApi
 from os_brick.initiator import connector as brick
 from os_brick.initiator.connectors import nvmeof
+from tests.support.nvme_host import NvmeHost
 
 from sheepdog.client.management import Client
-from sheepdog.testing.nvme_host import NvmeHost
 
 MiB, GiB = 1 << 20, 1 << 30
 DEADLINE_S = 240

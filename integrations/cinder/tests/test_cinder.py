@@ -39,7 +39,12 @@ def cinder(tmp_path_factory):
         with (
             (directory / "stderr").open("w") as errors,
             subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
+                command,
+                env=os.environ | {"PYTHONPATH": str(HERE.parents[2])},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
             ) as process,
         ):
 

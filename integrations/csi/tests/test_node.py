@@ -10,13 +10,13 @@ import sys
 from contextlib import closing, contextmanager
 
 import pytest
+from tests.support.linux_guest import ANSWER_S, HOST, LinuxGuest, build_guest_image
 
 from sheepdog.api import Role
 from sheepdog.client.management import ById
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.boot_image import NoBootImage
 from sheepdog.testing.processes.cluster import reserve_port, wait_until
-from sheepdog.testing.processes.linux_guest import ANSWER_S, HOST, LinuxGuest, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 from sheepdog_csi.protocol import Mode
 

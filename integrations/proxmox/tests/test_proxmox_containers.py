@@ -7,9 +7,9 @@ import sys
 from contextlib import closing
 
 import pytest
+from tests.support.linux_guest import LinuxGuest, build_guest_image
 
 from sheepdog.testing.processes.boot_image import NoBootImage
-from sheepdog.testing.processes.linux_guest import LinuxGuest, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 
 from .proxmox_hosts import PERL, PROGRAMS, MiB, arguments_of

@@ -6,11 +6,11 @@ import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
+from tests.support.virtual_machine import SOCKET, VirtualMachine
 
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.services import missing_service
-from sheepdog.testing.processes.virtual_machine import SOCKET, VirtualMachine
 
 from .proxmox_hosts import DEADLINE_S, MiB, Refused
 

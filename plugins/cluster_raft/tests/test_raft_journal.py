@@ -10,8 +10,8 @@ import shutil
 from contextlib import contextmanager
 
 import pytest
+from tests.support.fakes.bad_sectors import BadSectors
 
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog_cluster_raft import files
 from sheepdog_cluster_raft.journal import (
     FRAME,

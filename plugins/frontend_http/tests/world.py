@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from zlib import crc32
 
 import trio
+from tests.support.simulation.host_parts import SimulatedClock
+from tests.support.simulation.virtual_time import VirtualClock
 
 from sheepdog.api import ClusterUnavailable, Services, SheepdogError
 from sheepdog.testing.fakes.hypervolumes import MemoryHypervolume, MemoryHypervolumes
 from sheepdog.testing.fakes.volumes import MemoryVolumes
-from sheepdog.testing.simulation import SimulatedClock
-from sheepdog.testing.simulation.virtual_time import VirtualClock
 from sheepdog_frontend_http.accounts import Accounts
 from sheepdog_frontend_http.collector import SILENCE_S, Collector
 from sheepdog_frontend_http.http import ClientGone

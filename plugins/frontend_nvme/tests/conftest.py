@@ -10,12 +10,12 @@ from dataclasses import replace
 
 import pytest
 from anyio.from_thread import start_blocking_portal
+from tests.support.nvme_host import HOST_NQN, TIMEOUT_S, NvmeHost, NvmeQueue
 
 from sheepdog.api import FrontEnd
 from sheepdog.testing.fakes.host_paths import MemoryHostPaths
 from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.testing.kits.frontend import serving
-from sheepdog.testing.nvme_host import HOST_NQN, TIMEOUT_S, NvmeHost, NvmeQueue
 from sheepdog_frontend_nvme import namespace, server, sheepdog_frontend
 
 MiB = 1 << 20

@@ -6,9 +6,9 @@ import logging
 from struct import pack
 
 import pytest
+from tests.support.nvme_host import DISCOVERY_NQN, HOST_NQN, NvmeError
 
 from sheepdog.api import ChapSecret, HostSecrets
-from sheepdog.testing.nvme_host import DISCOVERY_NQN, HOST_NQN, NvmeError
 
 OTHER = "nqn.2014-08.org.example:other"
 SECRET, CONTROLLER_SECRET, WRONG = ChapSecret(b"h" * 32, 1), ChapSecret(b"c" * 64, 3), ChapSecret(b"w" * 32, 1)

@@ -7,6 +7,7 @@ import random
 from struct import pack, unpack_from
 
 import pytest
+from tests.support.nvme_host import DISCOVERY_NQN, HOST_NQN, blocks
 
 from sheepdog.api import (
     InvalidParameters,
@@ -20,7 +21,6 @@ from sheepdog.api import (
     VdiLocked,
     VdiNotFound,
 )
-from sheepdog.testing.nvme_host import DISCOVERY_NQN, HOST_NQN, blocks
 from sheepdog_frontend_nvme import controllers, deallocation
 from sheepdog_frontend_nvme.options import parse
 

@@ -6,10 +6,10 @@ from functools import partial
 
 import anyio.to_thread
 import pytest
+from tests.support.nvme_host import HOST_NQN, NvmeHost
 
 from sheepdog.testing.fakes.host_paths import MemoryHostPaths
 from sheepdog.testing.kits.frontend import FrontEndClient, FrontEndKit
-from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 
 SPAN = 4096  # the kit stays within so many bytes
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.nvme_host import PATH_ERROR
 
 from sheepdog.api import SheepdogError
-from sheepdog.testing.nvme_host import PATH_ERROR
 from sheepdog_frontend_nvme import controllers, server
 
 OLD, NEW = b"o" * 512, b"n" * 512

@@ -9,12 +9,12 @@ import anyio
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from tests.support.nvme_host import HOST_NQN, crc32c, entry, pdu
 
 from sheepdog.api import ChapSecret, HostSecrets
 from sheepdog.testing.fakes.host_paths import MemoryHostPaths
 from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.testing.kits.frontend import make_context
-from sheepdog.testing.nvme_host import HOST_NQN, crc32c, entry, pdu
 from sheepdog_frontend_nvme.admission import Connection
 from sheepdog_frontend_nvme.options import parse
 from sheepdog_frontend_nvme.target import Target

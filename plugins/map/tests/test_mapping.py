@@ -5,14 +5,19 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import subprocess
+import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from tests.support.fakes.nbd_kernel import FakeKernel
 
 from sheepdog.errors import TransportError
 from sheepdog_map import shutdown, usage
+from sheepdog_map.edges import units
 from sheepdog_map.kernel import FLAG_READ_ONLY
-from sheepdog_map.launchers import Systemd
+from sheepdog_map.launchers import MAPPER, Systemd
 from sheepdog_map.mapper import DeviceRemoved, Mapper
 from sheepdog_map.netlink import CONNECT, LINK_DEAD, NetlinkKernel
 from sheepdog_map.records import (
@@ -28,7 +33,6 @@ from sheepdog_map.records import (
     is_valid_name,
 )
 from sheepdog_map.source import Export
-from sheepdog_map.testing import FakeKernel
 
 MiB = 1 << 20
 MAPPING = Mapping("data", VolumeId("c1", "v1"), Endpoint("unix:/sock", ("unix:/nbd",)), "token")
@@ -362,3 +366,21 @@ def test_netlink_messages():
     assert messages.decode_family(message(16, 0, b"\1\2\0\0" + family)) == (33, 11)
     assert messages.error_code(request) is None
     assert messages.error_code(message(2, 0, struct.pack("i", -22) + request)) == 22
+
+
+def test_a_unit_of_the_last_release(records, tmp_path):
+    """Its command still starts the mapper, which then gives the unit the present name. The operator's lines stay."""
+    commands = []
+    services = Systemd(records, str(tmp_path / "root"), lambda command: commands.append(command[-1]) or "")
+    services.start(replace(MAPPING, persistent=True))
+    unit = Path(services.unit_paths(MAPPING.name)[0])
+    present = unit.read_text() + "# edited\n"
+    unit.write_text(present.replace(MAPPER, units.FORMER_MAPPER))
+    commands.clear()
+
+    units.migrate(services, MAPPING.name)
+    units.migrate(services, MAPPING.name)
+
+    assert (unit.read_text(), commands) == (present, ["daemon-reload"])
+    command = [sys.executable, "-P", "-m", units.FORMER_MAPPER, "--help"]
+    assert "Keeps a mapped volume connected" in subprocess.run(command, capture_output=True, text=True).stdout

@@ -4,10 +4,10 @@ import os
 import random
 
 import pytest
+from tests.support.vectors import vectors
 
 from sheepdog.api import ConfigError
 from sheepdog.testing.kits.redundancy import RedundancyKit, StoredObject
-from sheepdog.testing.vectors import vectors
 from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder
 from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices
 from sheepdog_redundancy_ec.scheme import PART_BYTES, ErasureFactory, unpack_policy

@@ -59,7 +59,7 @@ def test_new_files_are_written_in_pieces(tmp_path, monkeypatch):
     """Units of the page cache are as large as the write that made them, and large ones make small writes slow."""
     store = sheepdog_object_store(StoreOptions((str(tmp_path),)))
     content, lengths, pwrite = b"ewe" * 1_000_000, [], os.pwrite
-    monkeypatch.setattr("sheepdog.toolkit.filestore.io.IN_C", False)  # whose calls cannot be seen from here
+    monkeypatch.setattr("sheepdog.toolkit.filestore.io.native.write_pieces", lambda *_: 0)  # calls of C go unseen
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: lengths.append(len(data)) or pwrite(fd, data, offset))
     put(store, ShardKey(data_oid(1, 0)), content)
     incoming = store.receive(ShardKey(data_oid(1, 1)), len(content), sparse=False)

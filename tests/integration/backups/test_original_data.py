@@ -14,10 +14,7 @@ import pytest
 from builders import stores
 from scenes import MiB, header_of, kinds, pattern, read, read_all, rows, stored, vid_of_name, wait_serving, wait_stored
 from scenes import write as write_volume
-
-from sheepdog.model.ids import btree_oid, data_oid, inode_oid, is_btree, is_ledger, ledger_oid
-from sheepdog.testing.processes.cluster import SheepCluster, wait_until
-from sheepdog.testing.vectors import (
+from tests.support.vectors import (
     backup_stream,
     find_vectors,
     load_json,
@@ -26,7 +23,10 @@ from sheepdog.testing.vectors import (
     unpack_store,
     vectors_path,
 )
-from sheepdog.testing.vectors import pattern as recorded_pattern
+from tests.support.vectors import pattern as recorded_pattern
+
+from sheepdog.model.ids import btree_oid, data_oid, inode_oid, is_btree, is_ledger, ledger_oid
+from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes]
 

@@ -5,13 +5,13 @@ from contextlib import closing
 
 import pytest
 from scenes import vid_of_name
+from tests.support.nvme_host import HOST_NQN, NvmeHost
 
 from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.nvme_host import HOST_NQN, NvmeHost
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -10,10 +10,10 @@ from fcntl import ioctl
 
 import pytest
 from loop_disk import LoopDisk, why_not
+from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog import file_reads
 from sheepdog.contracts.stopped_disks import ShardContent, Trust
-from sheepdog.testing.fakes.bad_sectors import BadSectors
 from sheepdog.testing.processes.server import missing_service
 
 BLOCK, BLOCKS, READABLE = 4096, 64, 41

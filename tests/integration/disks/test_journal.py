@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from on_disk import Shard, replicas, shards
 from scenes import MiB, pattern, read, read_all, write
+from tests.support.vectors import store_facts, unpack_store
 
 from sheepdog.client import admin
 from sheepdog.client.volume import Volume
@@ -19,7 +20,6 @@ from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.node import NodeId
 from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_python, wait_until
 from sheepdog.testing.processes.server import missing_service
-from sheepdog.testing.vectors import store_facts, unpack_store
 
 pytestmark = [pytest.mark.processes, pytest.mark.on_disk, pytest.mark.slow]
 

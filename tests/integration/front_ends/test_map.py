@@ -15,6 +15,7 @@ from dataclasses import replace
 from time import sleep
 
 import pytest
+from tests.support.fakes.nbd_kernel import FakeKernel, InlineLauncher
 
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster, wait_until
@@ -26,7 +27,6 @@ from sheepdog_map.host import Mappings
 from sheepdog_map.kernel import FLAG_READ_ONLY, KernelError
 from sheepdog_map.launchers import Background
 from sheepdog_map.records import MappingError, Records, State, VolumeGone
-from sheepdog_map.testing import FakeKernel, InlineLauncher
 from sheepdog_map.threads import Threads
 
 pytestmark = [pytest.mark.processes]

@@ -6,13 +6,13 @@ import json
 from contextlib import suppress
 
 import pytest
+from tests.support.nvme_host import HOST_NQN, TIMEOUT_S, NvmeError, NvmeHost
 
 from sheepdog.client import orders
 from sheepdog.client.management import Client
 from sheepdog.errors import InvalidParameters, VdiNotFound
 from sheepdog.model.nvme import ChapSecret
 from sheepdog.model.settings import HOST_SECRETS, Change
-from sheepdog.testing.nvme_host import HOST_NQN, TIMEOUT_S, NvmeError, NvmeHost
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.services import missing_service
 

@@ -7,12 +7,12 @@ import time
 
 import pytest
 from scenes import most_may_die
+from tests.support.kits.remote_volumes import RemoteVolumesKit
 
 from sheepdog.client import gateways
 from sheepdog.client.nbd import NbdClient
 from sheepdog.client.remote_volumes import ClusterVolumes
 from sheepdog.errors import ConfigError, TransportError, VdiLocked
-from sheepdog.testing.kits.remote_volumes import RemoteVolumesKit
 from sheepdog.testing.processes.sheep import reserve_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -9,11 +9,11 @@ import shutil
 import subprocess
 
 import pytest
+from tests.support.virtual_machine import SOCKET, VirtualMachine, find_qemu
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image, fresh_slot, written_slot
 from sheepdog.testing.processes.server import missing_service
-from sheepdog.testing.processes.virtual_machine import SOCKET, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from tests.support.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 from sheepdog.client.nbd import NbdClient
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.server import missing_service
-from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes]
 

@@ -6,11 +6,11 @@ import subprocess
 import time
 
 import pytest
+from tests.support.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 from sheepdog.testing.processes.boot_image import IMAGE_BYTES, NoBootImage, build_boot_image
 from sheepdog.testing.processes.cluster import wait_until
 from sheepdog.testing.processes.server import missing_service
-from sheepdog.testing.processes.virtual_machine import MachineFailure, VirtualMachine, find_qemu
 
 pytestmark = [pytest.mark.vm]
 

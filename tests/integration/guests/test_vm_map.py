@@ -7,8 +7,7 @@ from contextlib import closing
 
 import pytest
 from mapping_guest import DOG, Host, make_host
-
-from sheepdog.testing.processes.linux_guest import ANSWER_S
+from tests.support.linux_guest import ANSWER_S
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800)]
 

@@ -8,9 +8,11 @@ from contextlib import closing
 import pytest
 from mapping_guest import DOG, Host, make_host
 
-from sheepdog_map.launchers import fstab_options
+from sheepdog_map.edges.units import FORMER_MAPPER
+from sheepdog_map.launchers import MAPPER, fstab_options
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800)]
+UNIT = "/etc/systemd/system/sheepdog-map@kept.service"
 
 
 @pytest.fixture
@@ -43,6 +45,7 @@ echo '/dev/sheepdog/kept /mnt ext4 {fstab_options("kept")} 0 0' >/etc/fstab""")
     guest.run("systemctl start sheepdog.service mnt.mount; mount /dev/sheepdog/manual /srv")
     guest.run(f"kill -9 {kept['pid']}")
     guest.until(f"""! grep -q '"pid": {kept["pid"]}}}' /run/sheepdog-map/kept.status""")
+    guest.run(f"sed -i s/{MAPPER}/{FORMER_MAPPER}/ {UNIT}; grep -q {FORMER_MAPPER} {UNIT}")  # as release 1.5 has it
     guest.run("mountpoint /mnt; echo not flushed yet | tee /mnt/note /srv/note")
     guest.power_off()
 
@@ -57,6 +60,7 @@ echo '/dev/sheepdog/kept /mnt ext4 {fstab_options("kept")} 0 0' >/etc/fstab""")
     guest.until("mountpoint -q /mnt")
     assert guest.run("cat /mnt/note; ls /dev/sheepdog") == "not flushed yet\nkept\n"
     assert "ordering cycle" not in guest.console()
+    guest.run(f"grep -q {MAPPER} {UNIT}")
     guest.run(f"umount /mnt; {DOG} vdi unmap moved")
     assert guest.run("find /etc/systemd/system /etc/udev /etc/sheepdog-map -name '*kept*'") == ""
     guest.until("[ $(cat /sys/block/nbd*/size | sort -u) = 0 ] && [ ! -L /dev/sheepdog/kept ]")

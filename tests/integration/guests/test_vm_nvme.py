@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
+from tests.support.linux_guest import ANSWER_S, HOST, LinuxGuest, build_guest_image
 
 from sheepdog.client.management import Client
 from sheepdog.testing.processes.boot_image import NoBootImage
 from sheepdog.testing.processes.cluster import SheepCluster
-from sheepdog.testing.processes.linux_guest import ANSWER_S, HOST, LinuxGuest, build_guest_image
 from sheepdog.testing.processes.services import missing_service
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800)]

@@ -1,4 +1,4 @@
-"""Plugins of others, with the real programs: those that were written for the first release work, and whatever may be
+"""Plugins of others, with the real programs: one of each kind works, and whatever may be
 wrong with a plugin is said in words, with an exit code, before anything is opened.
 
 Distributions are directories on PYTHONPATH: modules and the metadata that pip would have written.
@@ -21,7 +21,7 @@ import pytest
 from sheepdog.client.orders import order
 from sheepdog.testing.processes.cluster import HOST, SheepCluster, reserve_port, run_python, wait_until
 
-RELEASED = Path(__file__).parents[2] / "compat" / "plugins_0_1_0"  # one of each kind, and a store in a database
+ACME = Path(__file__).parents[2] / "support" / "acme_plugins"  # one of each kind, and a store in a database
 EMPTY = "SHEEPDOG_API = (1, 0)\n"
 BOMB = "raise SystemExit('imported')\n"
 FUTURE = "SHEEPDOG_API = (2, 0)\n"
@@ -46,7 +46,7 @@ class Site:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.mkdir()
-        search = os.pathsep.join(filter(None, (str(path), str(RELEASED), os.environ.get("PYTHONPATH"))))
+        search = os.pathsep.join(filter(None, (str(path), str(ACME), os.environ.get("PYTHONPATH"))))
         self.environment = {**os.environ, "PYTHONPATH": search, "ACME_DIARY": str(path / "diary")}
 
     def install(

@@ -22,11 +22,11 @@ from dataclasses import dataclass
 
 import pytest
 from scenes import MiB, volume
+from tests.support.verifying.guest import Guest
 
 from sheepdog.client.nbd import NbdClient, NbdError
 from sheepdog.errors import SheepdogError
 from sheepdog.testing.processes.cluster import SheepCluster
-from sheepdog.testing.verifying.guest import Guest
 
 pytestmark = [pytest.mark.processes, pytest.mark.matrix]
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 import cbor2
+from tests.support.verifying.history import NEVER
 
 from sheepdog.client import admin, orders
 from sheepdog.client.management import Client
@@ -18,7 +19,6 @@ from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.management.errors import Unrestricted
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
-from sheepdog.testing.verifying.history import NEVER
 from sheepdog.wire import extensions
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

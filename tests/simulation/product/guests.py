@@ -9,8 +9,8 @@ write-back volume, a write counts as acknowledged when a flush on the same conne
 
 from dataclasses import dataclass, field, replace
 
-from sheepdog.testing.verifying import guest as verifying
-from sheepdog.testing.verifying.history import NEVER, History
+from tests.support.verifying import guest as verifying
+from tests.support.verifying.history import NEVER, History
 
 from . import limits, nbd
 from .hosts import NBD_PORT

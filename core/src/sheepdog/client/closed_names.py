@@ -9,7 +9,7 @@ from sheepdog.model.settings import INCOMPLETE, Change
 
 
 class ClosedName:
-    """Blocks a name from ``close`` until ``open``, even if the command is killed. An older sheep ignores it."""
+    """Blocks a name from ``close`` until ``open``, even if the command is killed."""
 
     def __init__(self, call: Call, name: bytes) -> None:
         self._call = call

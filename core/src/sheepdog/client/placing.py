@@ -22,7 +22,7 @@ from sheepdog.wire.results import Result
 def is_thin(call: Call) -> bool:
     """Whether the cluster is a thin one."""
     if call(THIN, variant=bytes([ThinOrder.PROBE])).result == Result.INVALID_PARMS:
-        return False  # the original, or a release before thin clusters
+        return False  # the original
     return bool(admin.cluster_info(call).flags & admin.FLAG_THIN)
 
 

@@ -34,7 +34,7 @@ class NodeState:
     :param id: random; a node that joins at the address of a removed one gets another.
     :param witness: it is a gateway that votes.
     :param given_up: only in the answer to a forced removal of a lost host: the writes that may be lost with it, as a
-        sentence for the operator. It is empty if there are none (since API 1.4).
+        sentence for the operator. It is empty if there are none.
     """
 
     name: str

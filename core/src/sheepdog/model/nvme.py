@@ -51,13 +51,13 @@ def volume_uuid(ctime: int, identity: str) -> UUID:
 
 
 def subsystem_nqn(volume: UUID) -> str:
-    """The NQN of the NVMe subsystem that presents the volume with this UUID (since API 1.2)."""
+    """The NQN of the NVMe subsystem that presents the volume with this UUID."""
     return f"{UUID_NQN}{volume}"
 
 
 @dataclass(frozen=True, slots=True)
 class ChapSecret:
-    """A secret for DH-HMAC-CHAP (since API 1.2)."""
+    """A secret for DH-HMAC-CHAP."""
 
     key: bytes = field(repr=False)
     """The 32, 48 or 64 bytes of the secret."""
@@ -90,7 +90,7 @@ class ChapSecret:
 
 @dataclass(frozen=True, slots=True)
 class HostSecrets:
-    """The secrets of one NVMe host (since API 1.2)."""
+    """The secrets of one NVMe host."""
 
     host: ChapSecret
     """The host proves its NQN with it."""

@@ -19,17 +19,17 @@ CHOICES_MAX = 32
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The volumes that meet all conditions, with their snapshots (since API 1.2). The default is the whole cluster.
+    """The volumes that meet all conditions, with their snapshots. The default is the whole cluster.
 
     :param prefix: the name begins with it.
     :param labels: the volume has them. New volumes get them, and the caller cannot change them.
     :param names: the name is one of these; ``None`` for any.
     :param quota_bytes: limits the sizes of the volumes and snapshots that tenants have made in it, with those in the
         trash; ``None`` for no limit.
-    :param iops_max: new volumes get this limit, and the caller cannot raise it; 0 for none (since API 1.3).
-    :param bandwidth_max: likewise, in bytes per second (since API 1.3).
-    :param redundancies: those that new volumes may have, such as ``3`` or ``4:2``; empty for any (since API 1.3).
-    :param disk_classes: likewise; ``any`` stands for no class (since API 1.3).
+    :param iops_max: new volumes get this limit, and the caller cannot raise it; 0 for none.
+    :param bandwidth_max: likewise, in bytes per second.
+    :param redundancies: those that new volumes may have, such as ``3`` or ``4:2``; empty for any.
+    :param disk_classes: likewise; ``any`` stands for no class.
     """
 
     prefix: str = ""

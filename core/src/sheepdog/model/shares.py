@@ -23,7 +23,7 @@ WARNING_PERCENT = 80
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """A tenant's use of one resource that all callers share (since API 1.4)."""
+    """A tenant's use of one resource that all callers share."""
 
     held: int
     """How many it has now. For volume ids, how many it has ever taken."""

@@ -38,18 +38,6 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line("markers", line)
 
 
-def pytest_terminal_summary(terminalreporter: Any) -> None:  # Any: pytest 8.0 does not export the class
-    """Says in one line that the recordings of the original were missing; among other skips it is easy to miss."""
-    from sheepdog.testing.vectors import NO_RECORDINGS, VARIABLE
-
-    if any(NO_RECORDINGS in str(report.longrepr) for report in terminalreporter.stats.get("skipped", ())):
-        terminalreporter.write_line(
-            f"Tests against recordings of the original Sheepdog were skipped. To run them, set {VARIABLE} to the "
-            "directory of the recordings.",
-            yellow=True,
-        )
-
-
 @pytest.fixture
 def sheep_cluster(request: pytest.FixtureRequest) -> Iterator[Callable[..., SheepCluster]]:
     """A function that starts a ``SheepCluster``: it takes the arguments of that class; the sheep are members when it

@@ -13,7 +13,7 @@ _logger.propagate = False
 
 
 def audit(who: str, address: str, what: str, result: str) -> None:
-    """Records an operation that has ended. The log adds the time. Never pass a secret (since API 1.2).
+    """Records an operation that has ended. The log adds the time. Never pass a secret.
 
     :param who: the identity that the client has proved.
     :param address: where the request came from.

@@ -28,23 +28,23 @@ _ADVICE = {
 
 
 def is_full(error: OSError) -> bool:
-    """Whether the disk is full. A full quota counts as a full disk (since API 1.4)."""
+    """Whether the disk is full. A full quota counts as a full disk."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def is_inaccessible(error: OSError) -> bool:
-    """Whether the error comes from the host, and says nothing about the file's content (since API 1.4)."""
+    """Whether the error comes from the host, and says nothing about the file's content."""
     return error.errno in _ADVICE
 
 
 def inaccessible(error: OSError, path: str | os.PathLike[str]) -> ConfigError:
-    """The error that stops a start, for an ``error`` that satisfies ``is_inaccessible`` (since API 1.4)."""
+    """The error that stops a start, for an ``error`` that satisfies ``is_inaccessible``."""
     advice = _ADVICE[error.errno or 0]
     return ConfigError(f"cannot open {os.fspath(path)}: {error.strerror}; {advice}. The node has not replaced it")
 
 
 def check_access(paths: Iterable[str | os.PathLike[str]], flags: int = os.O_RDWR) -> None:
-    """Checks that the host lets this process open the files. Missing and damaged ones pass (since API 1.4).
+    """Checks that the host lets this process open the files. Missing and damaged ones pass.
 
     Closing a file drops the POSIX locks of the process on it, so none of them may be open as an SQLite database.
 

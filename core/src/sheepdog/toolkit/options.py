@@ -30,7 +30,7 @@ class OptionPart(NamedTuple):
 
 
 def split_options(text: str) -> list[OptionPart]:
-    """Splits options into their parts, without checking them (since API 1.3)."""
+    """Splits options into their parts, without checking them."""
     parts = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         key, equals, value = (piece.strip() for piece in part.partition("="))
@@ -45,7 +45,7 @@ def names_socket(text: str) -> bool:
 
 
 class PluginOptions:
-    """The options of one plugin, checked against the keys that it knows (since API 1.3)."""
+    """The options of one plugin, checked against the keys that it knows."""
 
     def __init__(
         self,

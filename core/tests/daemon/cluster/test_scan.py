@@ -6,12 +6,12 @@ import logging
 from dataclasses import replace
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.cluster.local_volumes import local_states
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 
 ALIVE = InodeHeader(name=b"a", vdi_id=0xA, nr_copies=2, vdi_size=1 << 20, block_size_shift=22)
 

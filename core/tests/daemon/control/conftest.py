@@ -7,8 +7,7 @@ A test there that waits for seconds asks for trio alone, with ``virtual_time`` o
 from pathlib import Path
 
 import pytest
-
-from sheepdog.testing.simulation.virtual_time import VirtualClock
+from tests.support.simulation.virtual_time import VirtualClock
 
 ON_ASYNCIO = {"test_messages.py", "test_one_sheep.py"}
 

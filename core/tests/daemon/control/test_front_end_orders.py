@@ -3,10 +3,11 @@
 from contextlib import asynccontextmanager
 
 import pytest
+from tests.support.kits.orders import OrdersCase, OrdersKit
 
 from sheepdog.api import FrontEndContext, Overview
 from sheepdog.errors import ClusterUnavailable, RequestError
-from sheepdog.testing.fakes.orders import MemoryOrders, OrdersCase, OrdersKit
+from sheepdog.testing.fakes.orders import MemoryOrders
 from sheepdog.testing.fakes.volumes import MemoryVolumes
 from sheepdog.toolkit.volume_info import info_of
 

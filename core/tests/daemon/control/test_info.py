@@ -3,12 +3,12 @@
 import logging
 
 import pytest
+from tests.support.vectors import exchanges
 
 from sheepdog.daemon.config import LOGGING_LEVELS
 from sheepdog.model.clusterinfo import CLUSTER_INFO_BYTES, ClusterInfo
 from sheepdog.model.epochs import EpochRecord, unpack_epoch_log
 from sheepdog.model.ids import data_oid, inode_oid
-from sheepdog.testing.vectors import exchanges
 from sheepdog.wire.extensions import OBJECT_PAGE
 from sheepdog.wire.header import unpack_request
 from sheepdog.wire.opcodes import Op

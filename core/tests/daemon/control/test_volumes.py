@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import anyio
 import pytest
+from tests.support.vectors import vectors
 
 from sheepdog.errors import Halted
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import btree_oid, data_oid, inode_oid, is_inode, vmstate_oid
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET
-from sheepdog.testing.vectors import vectors
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import VdiStateRequest
 from sheepdog.wire.results import Result

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 
 import anyio
 import pytest
+from tests.support.fakes.cluster import MemoryCluster
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.services import Services
@@ -28,7 +29,6 @@ from sheepdog.model.inode import HEADER_BYTES, INODE_BYTES, MAP_OFFSET, REFS_OFF
 from sheepdog.model.ledger import UNSHARED, drop
 from sheepdog.model.modules import OUR_MODULES
 from sheepdog.model.node import Node, NodeId, VnodeMode
-from sheepdog.testing.fakes.cluster import MemoryCluster
 from sheepdog.toolkit.net.tcp import TcpTransport
 from sheepdog.wire.header import Request, Response
 from sheepdog.wire.opcodes import OP_TABLE, SHEEP_PROTO_VER, Op

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
@@ -21,7 +22,6 @@ from sheepdog.daemon.requests.connection import ClientConnection
 from sheepdog.daemon.requests.loads import Loads
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.toolkit import huge_pages
 from sheepdog.wire.header import HEADER_BYTES, Request
 from sheepdog.wire.opcodes import Flag, Op

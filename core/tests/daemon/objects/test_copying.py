@@ -8,6 +8,7 @@ from functools import partial
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey, StoreOptions
@@ -16,7 +17,6 @@ from sheepdog.daemon.objects.copying import AHEAD, PIECE_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.wire.extensions import COPY_SHARD
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
@@ -12,7 +13,6 @@ from sheepdog.daemon.objects.batch_decoder import BatchDecoder
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.wire.header import HEADER_BYTES
 from sheepdog.wire.results import Result
 

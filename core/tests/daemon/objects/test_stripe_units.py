@@ -10,6 +10,7 @@ import anyio
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.fakes.store import MemoryStore
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.objects.striped import StripeWrite, _Segments, pieces_of
@@ -18,7 +19,6 @@ from sheepdog.daemon.schemes import scheme_for
 from sheepdog.errors import ConfigError
 from sheepdog.model.ids import attribute_oid, data_oid, vmstate_oid
 from sheepdog.model.vdi_state import VdiState
-from sheepdog.testing.fakes.store import MemoryStore
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_redundancy_ec.scheme import ErasureScheme

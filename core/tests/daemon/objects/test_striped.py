@@ -7,6 +7,8 @@ from functools import partial
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey, StoreOptions
@@ -18,8 +20,6 @@ from sheepdog.daemon.storage.undo_memory import UndoMemory
 from sheepdog.daemon.volume_io.object_io import error_of
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
-from sheepdog.testing.fakes.local_stores import checksummed
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.extensions import STRIP_WRITE
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

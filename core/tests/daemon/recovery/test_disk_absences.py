@@ -3,11 +3,11 @@
 import json
 
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.recovery.records.notes import Absence, FileNotes, read_progress
 from sheepdog.model.ring import Ring
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.toolkit.state_files import read_state_file, write_state_file
 
 from ..recovery_world import world

@@ -19,7 +19,7 @@ from ..data_plane import random_bytes
 from ..recovery_world import OBJECT, world
 from .test_recovery_settle import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(not fingerprints.AVAILABLE, reason="needs the C extension")]
+pytestmark = pytest.mark.anyio
 TWO_ONE, FOUR_TWO = 0x11, 0x22
 BLOCK = 4096
 OLD = random_bytes(1, OBJECT)

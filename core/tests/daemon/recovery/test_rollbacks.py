@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
@@ -15,7 +16,6 @@ from sheepdog.daemon.objects import striped_undo
 from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
 from sheepdog.daemon.runtime.awaiting import result_of
 from sheepdog.errors import SheepdogError, StoreFull
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -6,10 +6,10 @@ from functools import partial
 
 import anyio
 import pytest
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

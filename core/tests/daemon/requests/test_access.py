@@ -5,10 +5,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from tests.support.simulation.cluster import simulate
 
 from sheepdog.daemon.requests.access import LEAST, STRANGER_REQUESTS_MAX, Gate
 from sheepdog.model.identity import Identity, Role
-from sheepdog.testing.simulation import simulate
 from sheepdog.wire import extensions as own
 from sheepdog.wire.codec import request_decoder
 from sheepdog.wire.header import HEADER_BYTES, Request

@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock
 
 import anyio
 import pytest
+from tests.support.fakes.local_stores import checksummed
+from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
@@ -23,8 +25,6 @@ from sheepdog.daemon.scrub.repair import Repairs
 from sheepdog.daemon.scrub.scrub import Scrubber
 from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
-from sheepdog.testing.fakes.local_stores import checksummed
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
 from sheepdog.testing.kits.transport import until
 from sheepdog.toolkit.filestore.io import nonzero_runs
 
@@ -176,10 +176,10 @@ class Scene:
         """As after kill -9 of these, or before they ever kept checksums."""
         for number in numbers:
             store = self.plane(number).store
-            with store.checksums._table.lock:
-                for key in list(store.checksums._states):
-                    store.checksums._files.drop(key)
-                    store.checksums._table.forget(key)
+            with store.checked._table.lock:
+                for key in list(store.checked._states):
+                    store.checked._files.drop(key)
+                    store.checked._table.forget(key)
 
     def stored(self, number, oid, index=REPLICA):
         inner = self.plane(number).store.engine
@@ -354,10 +354,10 @@ async def test_unknown_copies_are_compared_after_the_start(scene):
         scene.plane(number).store.upkeep()
         scene.plane(number).store.upkeep()
         store = scene.plane(number).store
-        store.checksums._files.drop(ShardKey(oid))
-        with store.checksums._table.lock:
-            for key in list(store.checksums._states):
-                store.checksums._table.forget(key)
+        store.checked._files.drop(ShardKey(oid))
+        with store.checked._table.lock:
+            for key in list(store.checked._states):
+                store.checked._table.forget(key)
     scene.spoil(0, oid)
     scene.spoil(1, known)
 

@@ -7,6 +7,7 @@ import threading
 
 import anyio
 import pytest
+from tests.support.kits.volumes import VolumesKit
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.catalog.volume_keys import VolumeKeys
@@ -18,7 +19,6 @@ from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import InvalidParameters, KeyMissing, StoreError
 from sheepdog.model.inode import UNRECORDED
-from sheepdog.testing.fakes.volumes import VolumesKit
 from sheepdog.testing.kits.frontend import ThreadExecutor
 from sheepdog.wire.results import Result
 

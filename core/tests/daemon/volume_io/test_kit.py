@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.kits.volumes import VolumesCase, VolumesKit
 
-from sheepdog.testing.fakes.volumes import MemoryVolumes, VolumesCase, VolumesKit
+from sheepdog.testing.fakes.volumes import MemoryVolumes
 
 
 @pytest.fixture(params=["asyncio", "trio"])

@@ -4,11 +4,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from tests.support.kits.remote_volumes import RemoteVolumesKit
 
 from sheepdog.errors import VdiExists
 from sheepdog.testing.fakes import remote_volumes
 from sheepdog.testing.fakes.remote_volumes import MemoryRemoteVolumes
-from sheepdog.testing.kits.remote_volumes import RemoteVolumesKit
 
 
 class TestInMemory(RemoteVolumesKit):

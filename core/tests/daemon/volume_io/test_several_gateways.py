@@ -7,11 +7,11 @@ from functools import partial
 import anyio
 import anyio.lowlevel
 import pytest
+from tests.support.verifying.guest import Guest
 
 from sheepdog.contracts.services import completed
 from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.ids import is_inode
-from sheepdog.testing.verifying.guest import Guest
 from sheepdog.wire.results import Result
 
 from .conftest import Control

@@ -102,7 +102,6 @@ def frames(data: bytes) -> Iterator[tuple[list[Any], int]]:  # Any: as pack
 
 
 def pack_snapshot(fields: list[Any], voters: Voters) -> bytes:  # Any: as pack
-    # The voters have their own frame, because older releases read only the first one.
     return pack([Frame.SNAPSHOT, FILE_VERSION, *fields]) + pack_voters(voters)
 
 

@@ -4,8 +4,6 @@ A list of voters is an entry of the log, and takes effect when it is appended, e
 of Ongaro's thesis). Each list differs from the previous one by a single server, so any majorities of the two overlap.
 The command line only gives the initial list. If each server used its own list, two of them could each find a majority
 while the lists are being changed.
-
-A sheep of an older release sees an ordinary command in this entry, and ignores it.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ from sheepdog.client.api import write_text
 from sheepdog_map.records import Mapping, MappingError, Records
 
 SYSTEMD_RUNS = "/run/systemd/system"  # sd_booted(3)
-# Units outlive the installed version, so they name the mapper by the path that every release has.
-PROGRAM = (sys.executable, "-P", "-m", "sheepdog.client.mapping.process")
+MAPPER = "sheepdog_map.process"  # units outlive the installed version, so a new name needs a migration
+PROGRAM = (sys.executable, "-P", "-m", MAPPER)
 EXIT_FINAL = 3  # of a mapper that must not be restarted
 LOCK_S = 2.0  # a listing takes the lock for a moment
 STOP_S = 60.0
@@ -163,12 +163,13 @@ class Systemd:
         """Whether the mapper is a service of this host."""
         return os.path.exists(self._paths(mapping, mapping.persistent)[0])
 
+    def unit_paths(self, name: str) -> list[str]:
+        """Where the unit of a persistent mapping with this name would be, and where that of another one."""
+        return [os.path.join(self.root, top, "systemd/system", unit_name(name)) for top in ("etc", "run")]
+
     def _paths(self, mapping: Mapping, persistent: bool) -> tuple[str, str]:
-        base = os.path.join(self.root, "etc" if persistent else "run")
-        return (
-            f"{base}/systemd/system/{unit_name(mapping.name)}",
-            f"{base}/udev/rules.d/60-sheepdog-map-{mapping.name}.rules",
-        )
+        rules = f"{'etc' if persistent else 'run'}/udev/rules.d/60-sheepdog-map-{mapping.name}.rules"
+        return self.unit_paths(mapping.name)[not persistent], os.path.join(self.root, rules)
 
     def _systemctl(self, *words: str) -> None:
         if complaint := self.run(["systemctl", *words]):

@@ -54,7 +54,7 @@ class Threads:
             thread.join(STOP_S)
             if thread.is_alive():
                 raise MappingError(f"the mapper of {mapping.name} still waits for the sheep or the kernel; try again")
-        Background(self._records).stop(mapping)  # an earlier release has started processes
+        Background(self._records).stop(mapping)  # another program may have started a process
 
     def log(self, mapping: Mapping) -> str:
         return "the log of this program"

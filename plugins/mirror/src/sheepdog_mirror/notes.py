@@ -1,8 +1,8 @@
 """What two clusters record of a mirror: the tags of its snapshots, and the note of each copy.
 
 A tag is ``mirror.CLUSTER.SEQUENCE-ID.TIME``. The id is random and belongs to one state of one volume, so two snapshots
-with the same tag have the same content. The sequence number orders the states; the time is for people. Tags of release
-1.1 have neither number nor id, and were shared by all volumes of a run, so no increment is based on them.
+with the same tag have the same content. The sequence number orders the states; the time is for people. A stored tag
+without number and id was shared by all volumes of a run, so no increment is based on it.
 """
 
 from __future__ import annotations

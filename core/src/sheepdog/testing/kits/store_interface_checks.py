@@ -17,15 +17,13 @@ from sheepdog.contracts.store_interfaces import (
     ChecksummedStore,
     ChecksumRecords,
     DiskPlacement,
-    NewShard,
     OrderedCommits,
     SelfChecking,
-    ShardBatches,
 )
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.compat.object_store.checksums import Checksums
 from sheepdog.errors import ShardCorrupt
 from sheepdog.model.ids import data_oid
-from sheepdog.testing.fakes.local_stores import checksummed
 from sheepdog.testing.kits.store_sharing_checks import NEXT, SIZE_BYTES
 from sheepdog.testing.kits.store_tools import KEY, OTHER, VID, KiB, StoreFactory, content, get, get_stale, put
 from sheepdog.toolkit.block_sums import packed_sums_of
@@ -186,38 +184,6 @@ class InterfaceChecks:
 
             assert two.load_checksums(KEY, None) == b"record"
 
-    def test_create_many(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
-        """A store that is opened later has each shard, with its pieces and its own record."""
-        batches = _having(store, ShardBatches)  # type: ignore[type-abstract]  # an interface
-        pieces = [(BLOCK, DATA[:BLOCK]), (3 * BLOCK, b"end")]
-        shards = [NewShard(KEY, 4 * BLOCK, pieces), NewShard(NEXT, 4 * BLOCK, pieces[:1]), NewShard(OTHER, 5, [])]
-
-        batches.create_many([], {})
-        batches.create_many(shards, {KEY: b"first", OTHER: b"last"})
-
-        with closing(store_factory(options)) as again:
-            assert isinstance(again, ShardBatches)
-            assert again.load_many_checksums([KEY, NEXT, OTHER]) == {KEY: b"first", OTHER: b"last"}
-            begin = bytes(BLOCK) + DATA[:BLOCK] + bytes(BLOCK)
-            assert (get(again, KEY), get(again, NEXT)) == (begin + b"end".ljust(BLOCK, b"\0"), begin + bytes(BLOCK))
-            assert get(again, OTHER) == bytes(5)
-
-    def test_read_many(self, store: ObjectStore) -> None:
-        """It yields a small shard with its record or leaves it out, and leaves out all others."""
-        batches = _having(store, ShardBatches)  # type: ignore[type-abstract]  # an interface
-        small, large = NewShard(KEY, 3 * BLOCK, [(BLOCK, DATA[:BLOCK])]), NewShard(OTHER, SIZE_BYTES, [(0, DATA)])
-        batches.create_many([small, large], {KEY: b"small", OTHER: b"large"})
-
-        *others, found = batches.read_many([NEXT, OTHER, KEY], 3 * BLOCK)
-        store.retire(KEY, 3)
-
-        assert others == [None, None] and list(batches.read_many([KEY], 3 * BLOCK)) == [None]
-        if found is not None:
-            whole = bytearray(found[0].size_bytes)
-            for offset, data in found[0].pieces:
-                whole[offset : offset + len(data)] = data
-            assert (found[0].key, bytes(whole), found[1]) == (KEY, get_stale(store, KEY, 3), b"small")
-
     def test_preload(self, store: ObjectStore, store_factory: StoreFactory, options: StoreOptions) -> None:
         """The hint changes no answer, also not for the versions that come and go after it."""
         put(store, KEY, b"live")
@@ -309,7 +275,7 @@ class InterfaceChecks:
         if isinstance(store, ChecksummedStore):
             pytest.skip("the store has its own checksums")
         (tmp_path / "beside").mkdir()
-        checked = checksummed(store, ChecksumFiles(str(tmp_path / "beside"), durable=True))
+        checked = Checksums(store, ChecksumFiles(str(tmp_path / "beside"), durable=True))
         put(checked, KEY, content(1, 40 * KiB))
         checked.write(KEY, b"some bytes", offset_bytes=5000, durable=False)
         checked.upkeep()

@@ -21,7 +21,7 @@ TIMEOUT_S = 30.0
 
 
 class Handshakes:
-    """The unauthenticated connections of one listener (since API 1.2)."""
+    """The unauthenticated connections of one listener."""
 
     def __init__(self, count_max: int = COUNT_MAX, timeout_s: float = TIMEOUT_S) -> None:
         self._count_max = count_max

@@ -60,7 +60,7 @@ _silent.setLevel(logging.CRITICAL)
 
 @dataclass(frozen=True, slots=True)
 class HttpLimits:
-    """What one HTTP listener allows its clients (since API 1.2).
+    """What one HTTP listener allows its clients.
 
     :param head_bytes_max: request line and headers together.
     :param head_s: for the TLS handshake and the head of a request, and for the rest of a body that is not needed.
@@ -81,7 +81,7 @@ class HttpLimits:
 
 
 class HttpServer:
-    """Serves an ASGI application (since API 1.2). Call ``listen``, then ``run``.
+    """Serves an ASGI application. Call ``listen``, then ``run``.
 
     ``scope["state"]["identity"]`` is the ``Identity`` in the client's certificate, or ``None``.
     """

@@ -82,7 +82,7 @@ class TlsChannel(Channel, Receiver):
 
     :param server_hostname: the name that the certificate must carry; clients only.
     :param failed: called once, instead of ``accept``, when the handshake fails or the connection ends before that.
-    :param policy: refuses a revoked certificate, and ends the connection when it is revoked later (since API 1.2).
+    :param policy: refuses a revoked certificate, and ends the connection when it is revoked later.
     """
 
     def __init__(
@@ -192,7 +192,7 @@ class TlsChannel(Channel, Receiver):
         return Identity.of(self.peer_certificate())
 
     def check_certificate(self) -> None:
-        """Refuses if the other side's certificate is revoked by now, even if it has disconnected (since API 1.3).
+        """Refuses if the other side's certificate is revoked by now, even if it has disconnected.
 
         :raises RequestError: it is revoked.
         """
@@ -486,7 +486,7 @@ async def connect_tls(
     ``make_receiver`` is called after the handshake, and may refuse the server with a ``TransportError``.
 
     :param server_hostname: the name that the server's certificate must carry, if the context checks names.
-    :param policy: as for ``TlsChannel`` (since API 1.2).
+    :param policy: as for ``TlsChannel``.
     :raises TransportError: the connection or handshake failed; ``NoTls`` if the server does not speak TLS.
     """
     decided = anyio.Event()

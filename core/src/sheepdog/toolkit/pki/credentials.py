@@ -91,22 +91,22 @@ class Credentials:
 
     @property
     def files(self) -> tuple[str, str, str]:
-        """The paths of certificate, key and authorities (since API 1.2)."""
+        """The paths of certificate, key and authorities."""
         return self._paths
 
     @property
     def issuer(self) -> str:
-        """The name of the authority that issued the certificate (since API 1.2)."""
+        """The name of the authority that issued the certificate."""
         return issuer_name(self._loaded.shown)
 
     @property
     def key(self) -> str:
-        """The entry of a revocation list that refuses this certificate (since API 1.2)."""
+        """The entry of a revocation list that refuses this certificate."""
         return certificate_key(self._loaded.shown)
 
     @property
     def authority_file(self) -> str | None:
-        """The authority with which the certificate is renewed, if there is one (since API 1.2)."""
+        """The authority with which the certificate is renewed, if there is one."""
         return self._renew
 
     @property

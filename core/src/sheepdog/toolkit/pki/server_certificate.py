@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 class ServerCertificate:
-    """The files of one listener (since API 1.2)."""
+    """The files of one listener."""
 
     def __init__(
         self, certificate: str, key: str | None = None, authority: str | None = None, *, optional: bool = False
@@ -41,7 +41,7 @@ class ServerCertificate:
 
     @classmethod
     def from_options(cls, options: PluginOptions, *, optional: bool = False) -> ServerCertificate | None:
-        """Loads what ``tls-cert``, ``tls-key`` and ``tls-ca`` name; ``None`` if none is given (since API 1.3).
+        """Loads what ``tls-cert``, ``tls-key`` and ``tls-ca`` name; ``None`` if none is given.
 
         :raises ConfigError: a file cannot be used, or ``tls-cert`` is missing.
         """

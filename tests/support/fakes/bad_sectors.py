@@ -13,7 +13,7 @@ from sheepdog import file_reads
 from sheepdog.daemon.runtime.ring import Ring
 from sheepdog.file_reads import BLOCK_BYTES
 from sheepdog.toolkit import linux
-from sheepdog.toolkit.filestore.open_files import IN_C, native
+from sheepdog.toolkit.filestore.open_files import native
 
 
 class BadSectors:
@@ -33,7 +33,7 @@ class BadSectors:
         monkeypatch.setattr(os, "pwrite", self._write)
         monkeypatch.setattr(file_reads, "PAUSES_S", (0,) * len(file_reads.PAUSES_S))
         monkeypatch.setattr(Ring, "read", lambda *_: False)
-        for name in ("read_cached", "read_parts", "write_cached", "write_parts") if IN_C else ():
+        for name in ("read_cached", "read_parts", "write_cached", "write_parts"):
             monkeypatch.setattr(native, name, lambda *_: False)  # the callers then use the functions above
 
     def __len__(self) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from struct import Struct
 
-from sheepdog.testing.verifying.history import NEVER, History, Written
+from tests.support.verifying.history import NEVER, History, Written
 
 GARBAGE = -1  # stands for bytes that no write put into this block
 _RECORD = Struct("<QI")

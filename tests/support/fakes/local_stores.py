@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sheepdog.contracts.store import ObjectStore
-from sheepdog.contracts.store_interfaces import ChecksummedStore
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.compat.object_store.checksums import Checksums
 from sheepdog.daemon.storage.local_store import LocalStore
@@ -13,11 +13,11 @@ from sheepdog.daemon.storage.local_store import LocalStore
 
 def checksummed(engine: ObjectStore, files: ChecksumFiles, **more: Any) -> LocalStore:  # Any: as for ``Checksums``
     """A store with checksums and without a log. An engine with its own checksums gets no others."""
-    if isinstance(engine, ChecksummedStore):
-        return LocalStore(engine)
-    return LocalStore(engine, Checksums(engine, files, **more))
+    return adapted(engine, lambda plain: Checksums(plain, files, **more))
 
 
 def local(store: ObjectStore) -> LocalStore:
     """A new store without a log, on an engine or on the engine and checksums of another store."""
-    return LocalStore(store.engine, store.checksums) if isinstance(store, LocalStore) else LocalStore(store)
+    if isinstance(store, LocalStore):
+        return LocalStore(store.engine, store.checked, store.abilities)
+    return adapted(store)

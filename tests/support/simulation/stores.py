@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from tests.support.fakes.store import MemoryStore
+
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import BlockSharing
-from sheepdog.testing.fakes.store import MemoryStore
 
 
 class SimulatedStore(MemoryStore, BlockSharing):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import trio
+from tests.support.fakes.transport import Timers
 
 from sheepdog.contracts.services import completed
 from sheepdog.daemon.recovery.records.notes import Notes, Progress
@@ -15,7 +16,6 @@ from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.node import VnodeMode
-from sheepdog.testing.fakes.transport import Timers
 
 T = TypeVar("T")
 

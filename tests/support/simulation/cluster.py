@@ -30,6 +30,22 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import trio
+from tests.support.fakes.cluster import MemoryCluster
+from tests.support.fakes.store import MemoryMedium, MemoryStore
+from tests.support.fakes.transport import MemoryNetwork
+from tests.support.simulation import virtual_time
+from tests.support.simulation.bugs import raising_logged_bugs
+from tests.support.simulation.client import SimulatedClient
+from tests.support.simulation.host_parts import (
+    START_TIME,
+    SimulatedClock,
+    SimulatedExecutor,
+    SimulatedNotes,
+    SimulatedStoreDirectory,
+)
+from tests.support.simulation.networks import TwoNetworks
+from tests.support.simulation.stores import SimulatedStore
+from tests.support.simulation.virtual_time import VirtualClock, VirtualTimers
 
 from sheepdog.builtin.copies import sheepdog_redundancy
 from sheepdog.contracts.redundancy import RedundancyFactory
@@ -37,6 +53,7 @@ from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.contracts.transport import Transport
 from sheepdog.daemon.cluster.disk_list import with_disks
+from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.config import SheepConfig
 from sheepdog.daemon.identity import Identity
 from sheepdog.daemon.modules.loading import Hooks
@@ -45,23 +62,7 @@ from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.plugins import installed_modules
-from sheepdog.testing.fakes.cluster import MemoryCluster
-from sheepdog.testing.fakes.store import MemoryMedium, MemoryStore
-from sheepdog.testing.fakes.transport import MemoryNetwork
 from sheepdog.testing.kits.store_tools import get
-from sheepdog.testing.simulation import virtual_time
-from sheepdog.testing.simulation.bugs import raising_logged_bugs
-from sheepdog.testing.simulation.client import SimulatedClient
-from sheepdog.testing.simulation.host_parts import (
-    START_TIME,
-    SimulatedClock,
-    SimulatedExecutor,
-    SimulatedNotes,
-    SimulatedStoreDirectory,
-)
-from sheepdog.testing.simulation.networks import TwoNetworks
-from sheepdog.testing.simulation.stores import SimulatedStore
-from sheepdog.testing.simulation.virtual_time import VirtualClock, VirtualTimers
 from sheepdog.wire.header import FLAG_WRITE, Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest
@@ -180,7 +181,7 @@ class SimulatedSheep:
 
     def open_local_store(self) -> LocalStore:
         """The store for the sheep. By default it has neither checksums nor a log."""
-        return LocalStore(self.open_store())
+        return adapted(self.open_store())
 
     async def start(self) -> None:
         """Starts a sheep on this machine, and waits until it listens."""

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import trio
+from tests.support.fakes.transport import MemoryNetwork
 
 from sheepdog.contracts.transport import Channel
 from sheepdog.errors import TransportError
-from sheepdog.testing.fakes.transport import MemoryNetwork
 from sheepdog.wire.codec import response_decoder
 from sheepdog.wire.header import FLAG_WRITE, Request, Response
 from sheepdog.wire.opcodes import SHEEP_PROTO_VER, Flag, Op

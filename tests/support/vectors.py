@@ -1,6 +1,6 @@
 """Golden vectors: facts recorded from the original Sheepdog, for tests.
 
-They are not part of the package. The numeric vectors are ``tests/compat/vectors.json`` of the checkout. The recordings
+The numeric vectors are ``tests/compat/vectors.json`` of the checkout. The recordings
 (conversations, stores, cluster snapshots and backups) are kept outside it, in the directory that the environment
 variable SHEEPDOG_VECTORS names. Without that variable their tests are skipped, and pytest's summary says so.
 """

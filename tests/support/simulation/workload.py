@@ -8,12 +8,12 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 import trio
+from tests.support.simulation.client import SimulatedClient
+from tests.support.simulation.cluster import Simulation
+from tests.support.verifying.guest import Guest
 
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import MAP_OFFSET
-from sheepdog.testing.simulation.client import SimulatedClient
-from sheepdog.testing.simulation.cluster import Simulation
-from sheepdog.testing.verifying.guest import Guest
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

@@ -23,10 +23,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
+from tests.support.fakes.content import Content
+
 from sheepdog.contracts.store import Buffer, DiskInfo, ObjectStore, ShardKey, StoreOptions, Usage
 from sheepdog.errors import ConfigError, ObjectNotFound, StoreBusy, StoreDeviceError, StoreError, StoreFull
 from sheepdog.model.hashing import hash_oid
-from sheepdog.testing.fakes.content import Content
 
 CAPACITY_BYTES = 1 << 40
 

@@ -20,10 +20,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.virtual_machine import MachineFailure, find_qemu
+
 from sheepdog.testing.processes import boot_image
 from sheepdog.testing.processes.boot_image import NoBootImage
 from sheepdog.testing.processes.cluster import wait_until
-from sheepdog.testing.processes.virtual_machine import MachineFailure, find_qemu
 
 HOST = "10.0.2.2"  # of QEMU's user-mode network
 ANSWER_S = 600.0  # an emulated processor on a loaded machine

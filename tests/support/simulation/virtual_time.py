@@ -13,8 +13,7 @@ from math import inf
 from typing import Any, TypeVar
 
 import trio
-
-from sheepdog.testing.fakes.transport import Timers
+from tests.support.fakes.transport import Timers
 
 T = TypeVar("T")
 

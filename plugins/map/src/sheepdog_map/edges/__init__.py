@@ -1,0 +1,1 @@
+"""Migrates what an earlier release has written for a mapping."""

@@ -1,0 +1,1 @@
+"""Parts of a node and of its host in memory, with faults on demand."""
