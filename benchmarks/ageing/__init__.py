@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sheepdog.client.management import SheepdogError
-from sheepdog.daemon.storage.upkeep import UPKEEP_S
+from sheepdog.daemon.data.storage.upkeep import UPKEEP_S
 
 from ..programs import BenchmarkError, wait_for
 from ..rows import markdown, significant

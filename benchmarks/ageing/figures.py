@@ -11,7 +11,7 @@ from pathlib import Path
 
 import cbor2
 
-from sheepdog.daemon.metadata import log as metadata_log
+from sheepdog.daemon.control.metadata import log as metadata_log
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.settings import JOB, TOKEN
 from sheepdog.toolkit.records import read_records

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.data.storage.identity_files import IDENTITY_FILE, UNPLUGGED, DiskRecord, pack_identity
 from sheepdog.daemon.identity import HostRecord
-from sheepdog.daemon.storage.identity_files import IDENTITY_FILE, UNPLUGGED, DiskRecord, pack_identity
 from sheepdog.testing.processes.services import missing_service
 from sheepdog_cli import fstab, late_disks
 from sheepdog_cli.sheep.start import StartError, check_mounts

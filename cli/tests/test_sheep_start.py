@@ -80,7 +80,7 @@ def test_pid_file(tmp_path: Path) -> None:
 
 def test_second_sheep_is_refused(tmp_path: Path) -> None:
     """Two sheep never share a base directory: the second ends with two lines on stderr, the daemon's parent, too."""
-    from sheepdog.daemon.storage.storedir import StoreDirectory
+    from sheepdog.daemon.data.storage.storedir import StoreDirectory
 
     base = tmp_path / "n0"
     base.mkdir()
@@ -216,13 +216,13 @@ def test_libraries_are_quiet(root_logger: logging.Logger, tmp_path: Path) -> Non
     """At level debug the log has what we and plugins say, and of libraries what is not for their own debugging."""
     config = LogConfig(level="debug", format="default", path=str(tmp_path / "sheep.log"))
     sheep_log.start(config, 7000, sheep_log.start_early(config, 7000))
-    for name in ("sheepdog.daemon.requests.peers", "sheepdog_cluster_zk.driver", "kazoo.client", "asyncio"):
+    for name in ("sheepdog.daemon.data.requests.peers", "sheepdog_cluster_zk.driver", "kazoo.client", "asyncio"):
         logging.getLogger(name).debug("%s debugs", name)
         logging.getLogger(name).info("%s tells", name)
 
     assert (tmp_path / "sheep.log").read_text().splitlines() == [
-        "sheepdog.daemon.requests.peers debugs",
-        "sheepdog.daemon.requests.peers tells",
+        "sheepdog.daemon.data.requests.peers debugs",
+        "sheepdog.daemon.data.requests.peers tells",
         "sheepdog_cluster_zk.driver debugs",
         "sheepdog_cluster_zk.driver tells",
         "kazoo.client tells",

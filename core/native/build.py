@@ -20,7 +20,7 @@ EXTENSIONS = {
     "src/sheepdog/toolkit/_block_sums.abi3.so": ("block_sums.c", "sum_blocks.h"),
     "src/sheepdog/encryption/_xts.abi3.so": ("xts.c",),
     "src/sheepdog/toolkit/_open_files.abi3.so": ("open_files.c", "open_file.h"),
-    "src/sheepdog/daemon/runtime/_ring.abi3.so": ("ring.c", "open_file.h"),
+    "src/sheepdog/daemon/data/runtime/_ring.abi3.so": ("ring.c", "open_file.h"),
     "src/sheepdog/toolkit/_stripes.abi3.so": ("stripes.c",),
 }
 ADVICE = "Sheepdog needs Linux, a C compiler and Python's headers; on Debian: apt-get install gcc python3-dev"

@@ -2,7 +2,7 @@
 
    The loop only queues reads and reaps their completions. A second thread stays in `submit`, and makes the calls that
    may wait. The loop keeps each buffer and file alive until it has reaped the completion, and has no more requests in
-   flight than the ring has entries; daemon/runtime/ring.py sees to both. */
+   flight than the ring has entries; daemon/data/runtime/ring.py sees to both. */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN

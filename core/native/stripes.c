@@ -1,5 +1,5 @@
 /* Converts between stripes and shards. Shard 0 has unit 0 of every stripe, shard 1 has unit 1, and so on.
-   Also the fingerprints of the blocks of a shard (daemon/recovery/transfer/fingerprints.py). */
+   Also the fingerprints of the blocks of a shard (daemon/repair/recovery/transfer/fingerprints.py). */
 
 #define Py_LIMITED_API 0x030b0000 /* one file serves every CPython from 3.11 on */
 #define PY_SSIZE_T_CLEAN

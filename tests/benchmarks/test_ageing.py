@@ -8,9 +8,9 @@ import pytest
 from benchmarks.ageing import Age, figures, first_day, live
 from benchmarks.ageing.site import Site
 
-from sheepdog.daemon.jobs.records import KEPT_MAX
-from sheepdog.daemon.metadata.log import CHANGES_BYTES_MIN
-from sheepdog.daemon.storage.upkeep import UPKEEP_S
+from sheepdog.daemon.control.jobs.records import KEPT_MAX
+from sheepdog.daemon.control.metadata.log import CHANGES_BYTES_MIN
+from sheepdog.daemon.data.storage.upkeep import UPKEEP_S
 from sheepdog.testing.processes.network import why_not
 from sheepdog.testing.processes.server import missing_service
 from sheepdog_store_packs.emptying import SHARE, TOLERATED

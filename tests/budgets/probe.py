@@ -28,10 +28,10 @@ from multiprocessing.connection import Client
 
 import uvloop
 
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.runtime.executor import ThreadExecutor
-from sheepdog.daemon.runtime.loop_watch import LoopWatch
-from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.runtime.loop_watch import LoopWatch
+from sheepdog.daemon.data.storage.local_store import LocalStore
 from sheepdog.model.plural import plural
 from sheepdog.model.ring import Ring
 from sheepdog.toolkit.group.session import Mailbox

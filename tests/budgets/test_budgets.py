@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.daemon.runtime import _ring
-from sheepdog.daemon.storage.small_writes import ROOM_BYTES
+from sheepdog.daemon.data.runtime import _ring
+from sheepdog.daemon.data.storage.small_writes import ROOM_BYTES
 from sheepdog.testing.processes.server import missing_service
 from sheepdog.toolkit import linux
 

@@ -9,7 +9,7 @@ import pytest
 import sheepdog_store_plain
 import sheepdog_store_tree
 from sheepdog.api import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.epochs import EpochRecord
 from sheepdog.model.inode import MAP_OFFSET, REFS_OFFSET, InodeHeader

@@ -14,7 +14,7 @@ from tests.support.vectors import find_vectors, store_facts, store_names, unpack
 import sheepdog_store_plain
 import sheepdog_store_tree
 from sheepdog.api import DiskRing, ShardKey, StoreOptions
-from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, parse_path, usable_disks
+from sheepdog.daemon.data.storage.storedir import StoreDirectory, check_config, parse_path, usable_disks
 from sheepdog.model.clusterinfo import ClusterFlag
 
 HOOKS = {

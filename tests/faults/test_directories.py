@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.daemon.storage.identity_files import read_identity
+from sheepdog.daemon.data.storage.identity_files import read_identity
 
 from .hosts import Hosts, empty_hosts, wait_for
 

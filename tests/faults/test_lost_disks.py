@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from sheepdog.client.nbd import NbdClient
-from sheepdog.daemon.storage.identity_files import read_identity
+from sheepdog.daemon.data.storage.identity_files import read_identity
 from sheepdog.errors import SheepdogError
 
 from .hosts import Hosts, empty_hosts, three_with_disks, wait_for

@@ -52,7 +52,7 @@ with instrumented:
         StoreOptions,
     )
     from sheepdog.contracts.store import ShardKey
-    from sheepdog.daemon.storage import journal_files
+    from sheepdog.daemon.data.storage import journal_files
     from sheepdog.encryption import keyslots, luks
     from sheepdog.model import backup, journal_entry
     from sheepdog.testing.fakes.host_paths import MemoryHostPaths

@@ -14,7 +14,7 @@ import cbor2
 
 from sheepdog.client.management import Client
 from sheepdog.client.nbd import NbdClient, NbdError
-from sheepdog.daemon.scrub.scrub import COMMAND, START, STATUS
+from sheepdog.daemon.repair.scrub.scrub import COMMAND, START, STATUS
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import is_data
 from sheepdog.testing.processes.cluster import ClusterFailure, wait_until

@@ -75,7 +75,7 @@ class Site:
             if name in working and name in filling:
                 self._assert_closed(name)
             if name in mirrored:
-                note = unpack_note(Claim.look(self.states.call, name.encode()).note)
+                note = unpack_note(Claim.read(self.states.call, name.encode()).note)
                 found[name] = Copy(self.read(name, mirrored[name]) if mirrored[name] else None, note.promoting)
             elif name in filling:
                 found[name] = INCOMPLETE

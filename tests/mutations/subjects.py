@@ -11,12 +11,14 @@ def _files(directory, names, prefix=""):
     return tuple(f"{directory}/{prefix}{name}.py" for name in names.split())
 
 
-BRANCHES = (f"{DAEMON}/recovery/**/*.py", f"{DAEMON}/objects/*.py", f"{PACKS}/*.py", f"{RAFT}/*.py")
+BRANCHES = (f"{DAEMON}/repair/recovery/**/*.py", f"{DAEMON}/data/objects/*.py", f"{PACKS}/**/*.py", f"{RAFT}/*.py")
 """``hunt --branches`` measures these."""
 SOURCES = files_of((
-    *BRANCHES, f"{DAEMON}/disk_*.py", f"{DAEMON}/identity.py", f"{DAEMON}/lost_writes.py", f"{DAEMON}/vdi_table.py",
-    *(f"{DAEMON}/{name}/*.py" for name in ("catalog", "cluster", "metadata", "scrub", "storage", "volume_io")),
-    *_files(f"{DAEMON}/requests", "client connection fencing peers retries"),
+    *BRANCHES, f"{DAEMON}/repair/disks/*.py", f"{DAEMON}/repair/scrub/*.py", f"{DAEMON}/identity.py",
+    f"{DAEMON}/edges/opening.py", f"{DAEMON}/vdi_table.py",
+    *(f"{DAEMON}/control/{name}/*.py" for name in ("catalog", "cluster", "metadata")),
+    *(f"{DAEMON}/data/{name}/*.py" for name in ("storage", "volume_io")),
+    *_files(f"{DAEMON}/data/requests", "client connection fencing peers retries"),
     "core/src/sheepdog/model/findings.py",
 ))  # fmt: skip
 """All code that guards data. They are whole directories, so that a new file is among them."""

@@ -401,7 +401,7 @@ def test_the_walk_is_true():
         for method in node.body
         if isinstance(method, ast.FunctionDef)
     }
-    files_named = re.findall(r"`(\w+/\w+\.py)`", walk)
+    files_named = re.findall(r"`((?:data|control|repair|edges)/[\w/]+\.py)`", walk)
 
     assert len(named) > 10
     assert [name for name in named if known.get(name) not in files_named] == []

@@ -6,7 +6,7 @@ import tomllib
 from functools import cache
 from pathlib import Path
 
-from sheepdog.daemon.requests.access import LEAST
+from sheepdog.daemon.data.requests.access import LEAST
 from sheepdog.wire.opcodes import OP_TABLE, op_name
 from sheepdog.wire.results import Result
 from sheepdog_cli.dog.commands import all_commands

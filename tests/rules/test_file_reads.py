@@ -10,7 +10,7 @@ SHORT = re.compile(
 )
 ALLOWED = {
     "core/src/sheepdog/file_reads.py": (4, "the functions that read on"),
-    "core/src/sheepdog/daemon/runtime/loop_watch.py": (1, "a file of /proc"),
+    "core/src/sheepdog/daemon/data/runtime/loop_watch.py": (1, "a file of /proc"),
     "core/src/sheepdog/toolkit/filestore/io.py": (1, "direct I/O, which leaves a short read to the page cache"),
     "core/src/sheepdog/toolkit/linux.py": (2, "a cached read and a copy, whose callers go on with the rest"),
     "core/src/sheepdog/toolkit/net/file_ranges.py": (2, "sendfile, whose callers go on with the rest"),

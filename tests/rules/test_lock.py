@@ -116,6 +116,6 @@ def test_internals_have_an_upper_bound():
         for some in (table.get("dependencies", ()), *table.get("optional-dependencies", {}).values()):
             requirements += [one for one in map(Requirement, some) if one.name in libraries]
 
-    assert {"uvicorn", "trio", "pysyncobj"} < libraries
+    assert {"uvicorn", "pysyncobj"} < libraries
     assert {one.name for one in requirements} == libraries
     assert [str(one) for one in requirements if not {part.operator for part in one.specifier} & {"<", "=="}] == []

@@ -33,30 +33,30 @@ KEEP_RELEASED_NAMES = {
     "client/filling.py": "schedules",  # the client library gives a restored volume its schedule
 }
 CONVERT_OLD_FILES = {
-    "daemon/compat/migrations/settings_files.py": "trash",  # the file ``settings`` has the kept settings in a table
+    "daemon/edges/migrations/settings_files.py": "trash",  # the file ``settings`` has the kept settings in a table
 }
 # Each member computes these rows itself when it applies a broadcast, and release 1.5 does so without a module. If the
 # rules were in a module, a member that lacks it would store other rows, and could bring them back after an outage.
 APPLY_BROADCASTS = {
-    "daemon/metadata/rows.py": "trash",  # the settings of a volume in the trash outlast its name
-    "daemon/metadata/settings.py": "schedules",  # a schedule by pattern does not follow a volume of the same name
+    "daemon/control/metadata/rows.py": "trash",  # the settings of a volume in the trash outlast its name
+    "daemon/control/metadata/settings.py": "schedules",  # a schedule by pattern does not follow a namesake
 }
 
 # What the daemon imports from the modules' formats in ``model``.
 FORMATS = {f"sheepdog.model.{name}" for name in ("trash", "schedule", "reshaping")}
 IMPORT_FORMATS = {
     # Every node refuses the names and tags that a release has reserved.
-    "catalog/commands.py": "check_not_reserved",
-    "management/creation.py": "check_not_reserved",
-    "management/holdings.py": "time_of",
+    "control/catalog/commands.py": "check_not_reserved",
+    "control/management/creation.py": "check_not_reserved",
+    "control/management/holdings.py": "time_of",
     # The released ``Catalog.orders`` takes a schedule.
-    "control.py": "Schedule",
-    "management/terms.py": "Schedule",
+    "control_plane.py": "Schedule",
+    "control/management/terms.py": "Schedule",
     # Every member stages shards for ``Placement.recode``, also one without the module.
-    "management/scheme_switch.py": "Pass replicas_between",
-    "recovery/transfer/staging.py": "Pass",
+    "control/management/scheme_switch.py": "Pass replicas_between",
+    "repair/recovery/transfer/staging.py": "Pass",
     # See above.
-    "metadata/settings.py": "is_selector",
+    "control/metadata/settings.py": "is_selector",
 }
 
 
@@ -109,7 +109,7 @@ def test_the_daemon_imports_only_the_listed_formats():
 
 def test_the_loader_names_no_module():
     """It treats our modules as it treats any other, except for what ``model.modules`` lists."""
-    sources = [path.read_text(encoding="utf-8") for path in (CORE / "daemon/modules").glob("*.py")]
+    sources = [path.read_text(encoding="utf-8") for path in (CORE / "daemon/control/modules").glob("*.py")]
 
     assert sources
     assert [module for module in RELEASED for source in sources if f'"{module}"' in source] == []

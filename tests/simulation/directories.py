@@ -12,13 +12,13 @@ from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog import plugins
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.lost_writes import losses_of
-from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.storage import opening
-from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.disk_identity import FileIdentity
+from sheepdog.daemon.data.storage.disk_survey import survey
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.edges import opening
+from sheepdog.daemon.repair.disks.lost_writes import losses_of
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 
 LOG_BYTES = 2 << 20

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import trio
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S
+from sheepdog.daemon.repair.recovery.transfer.missing import ROOM_RETRY_S
 from sheepdog.errors import SheepdogError
 from sheepdog.management.records import ById
 from sheepdog.model.ids import is_data

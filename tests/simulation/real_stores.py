@@ -6,7 +6,7 @@ from itertools import count
 from tests.support.simulation.cluster import SimulatedSheep
 
 from sheepdog.contracts.store import DiskInfo, StoreOptions, Usage
-from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.data.storage.local_store import LocalStore
 from sheepdog.toolkit.filestore.disk import Disk
 from sheepdog_store_packs import sheepdog_object_store
 from sheepdog_store_packs.files import PackFiles

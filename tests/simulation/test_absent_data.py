@@ -4,8 +4,8 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.admin.admin import Admin
-from sheepdog.daemon.recovery.run.completion import Completion
+from sheepdog.daemon.control.admin.admin import Admin
+from sheepdog.daemon.repair.recovery.run.completion import Completion
 from sheepdog.model.clusterinfo import ClusterStatus
 
 from .managing import api

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepdog.daemon.catalog.attributes import Attributes
-from sheepdog.daemon.cluster.absentees import Absentees
-from sheepdog.daemon.recovery.run.lister import Lister
-from sheepdog.daemon.recovery.transfer.fetch import Finder
+from sheepdog.daemon.control.catalog.attributes import Attributes
+from sheepdog.daemon.control.cluster.absentees import Absentees
+from sheepdog.daemon.repair.recovery.run.lister import Lister
+from sheepdog.daemon.repair.recovery.transfer.fetch import Finder
 from sheepdog.errors import ObjectAbsent, ObjectNotFound
 from sheepdog.model.attribute import Attribute
 from sheepdog.model.hashing import vdi_hash

@@ -265,7 +265,7 @@ def test_an_unconfirmed_revocation_fails():
 
 def test_usage_and_overview(monkeypatch):
     """Every sheep tells where a volume is open or attached, and which nodes are silent or absent."""
-    monkeypatch.setattr("sheepdog.daemon.catalog.attachments.PAGE_BYTES_MAX", 1)
+    monkeypatch.setattr("sheepdog.daemon.control.catalog.attachments.PAGE_BYTES_MAX", 1)
 
     async def scenario(simulation):
         dog, vid = await make_disk(simulation, 4, OBJECTS)

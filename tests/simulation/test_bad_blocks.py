@@ -10,8 +10,8 @@ import trio
 from tests.support.fakes.bad_sectors import BadSectors
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.scrub import CATCH_UP_S, REWRITTEN_S
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.repair.scrub.scrub import CATCH_UP_S, REWRITTEN_S
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.settings import DEGRADED_WRITES, ON, Change
@@ -520,7 +520,7 @@ def test_lost_checksums_are_replaced_soon(on_disk, cause):
             store._disks.open[0].checkpoint()
             for path in directory.glob("*.sums"):
                 path.write_bytes(b"rotten")
-            store.integrity.check()
+            store.checked.integrity.check()
         assert not store.known(key)
 
         await trio.sleep(2 * CATCH_UP_S)

@@ -4,11 +4,11 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulatedSheep
 
-from sheepdog.daemon.objects.resync_scheduler import PERIOD_S
-from sheepdog.daemon.recovery.run.catch_up import CatchUp
-from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
-from sheepdog.daemon.recovery.transfer.missing import Missing
-from sheepdog.daemon.recovery.transfer.patch import Patch
+from sheepdog.daemon.data.objects.resync_scheduler import PERIOD_S
+from sheepdog.daemon.repair.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.repair.recovery.transfer.block_copier import BlockCopier
+from sheepdog.daemon.repair.recovery.transfer.missing import Missing
+from sheepdog.daemon.repair.recovery.transfer.patch import Patch
 from sheepdog.errors import StoreFull
 from sheepdog.model.health_details import Detail
 from sheepdog.model.ids import data_oid, is_data

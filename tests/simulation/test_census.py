@@ -7,8 +7,8 @@ import trio
 from tests.support.fakes.store import MemoryStore
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.census import counting, inventory
-from sheepdog.daemon.census.members import Members
+from sheepdog.daemon.repair.census import counting, inventory
+from sheepdog.daemon.repair.census.members import Members
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import VDI_SIZE_OFFSET, VMSTATE_OBJECTS_MAX

@@ -14,9 +14,9 @@ import trio
 from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.compat.classic_clients.map_writes import ClassicMaps
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.volume_io.device_lease import DeviceLease
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.volume_io.device_lease import DeviceLease
+from sheepdog.daemon.edges.classic_clients.map_writes import ClassicMaps
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import SHORT_INODE_BYTES, map_offset

@@ -8,9 +8,9 @@ from tests.support.fakes.store import MemoryStore
 from tests.support.simulation import cluster
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.catalog.vid_rows import VidRows
-from sheepdog.daemon.volume_io import object_requests
-from sheepdog.daemon.volume_io.overlay_writes import OverlayWrites
+from sheepdog.daemon.control.catalog.vid_rows import VidRows
+from sheepdog.daemon.data.volume_io import object_requests
+from sheepdog.daemon.data.volume_io.overlay_writes import OverlayWrites
 from sheepdog.errors import SheepdogError
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, inode_oid, is_data, vid_of

@@ -6,8 +6,8 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.cluster import connectivity
-from sheepdog.daemon.cluster.transfer import FrozenStates
+from sheepdog.daemon.control.cluster import connectivity
+from sheepdog.daemon.control.cluster.transfer import FrozenStates
 
 from .guests import BLOCK, Guest, MiB, make_disk
 

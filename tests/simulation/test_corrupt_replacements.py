@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.run.purge import Purger
+from sheepdog.daemon.repair.recovery.run.purge import Purger
 from sheepdog.errors import SheepdogError, StoreDamaged
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog_store_packs.testing import packed_shards

@@ -7,17 +7,17 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from sheepdog.daemon.catalog import returned_references
-from sheepdog.daemon.catalog.deletions import Deletions
-from sheepdog.daemon.catalog.returned_references import ReturnedReferences
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
-from sheepdog.daemon.catalog.vid_rows import kept
-from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.references import is_map_write
-from sheepdog.daemon.objects.removals import Removals
-from sheepdog.daemon.recovery.run.completion import Completion
-from sheepdog.daemon.recovery.run.sweep import Sweeper
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.control.catalog import returned_references
+from sheepdog.daemon.control.catalog.deletions import Deletions
+from sheepdog.daemon.control.catalog.returned_references import ReturnedReferences
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.control.catalog.vid_rows import kept
+from sheepdog.daemon.data.objects.primary import Primary
+from sheepdog.daemon.data.objects.references import is_map_write
+from sheepdog.daemon.data.objects.removals import Removals
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.repair.recovery.run.completion import Completion
+from sheepdog.daemon.repair.recovery.run.sweep import Sweeper
 from sheepdog.errors import RequestError, SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, is_data, is_inode, is_ledger
 from sheepdog.model.inode import map_offset

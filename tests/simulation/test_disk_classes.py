@@ -9,7 +9,7 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulatedSheep
 
-from sheepdog.daemon.catalog.vid_rows import VidRows
+from sheepdog.daemon.control.catalog.vid_rows import VidRows
 from sheepdog.errors import InvalidParameters
 from sheepdog.management.api import Management
 from sheepdog.management.errors import Unsafe

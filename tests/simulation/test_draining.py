@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.control.cluster.membership import Membership
 from sheepdog.errors import StoreDeviceError
 from sheepdog.management.errors import JobFailed
 from sheepdog.model.clusterinfo import ClusterFlag
@@ -290,7 +290,7 @@ def test_remove_a_lost_host(monkeypatch):
 @pytest.mark.slow
 def test_a_host_that_was_lost_long_ago(monkeypatch):
     """The cluster knows it until it is removed, however many epochs have passed."""
-    monkeypatch.setattr("sheepdog.daemon.admin.hosts.survey.EPOCHS_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.control.admin.hosts.survey.EPOCHS_MAX", 2)
 
     async def scenario(simulation):
         site = await Site(simulation).build(4, 2, objects=2)

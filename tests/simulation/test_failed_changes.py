@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 import trio
 
-from sheepdog.daemon.catalog.vdi_steps import PREPARE
-from sheepdog.daemon.metadata.settings import SET
+from sheepdog.daemon.control.catalog.vdi_steps import PREPARE
+from sheepdog.daemon.control.metadata.settings import SET
 from sheepdog.errors import ClusterUnavailable, SheepdogError, StoreError
 from sheepdog.model.settings import Change
 

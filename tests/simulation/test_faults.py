@@ -12,11 +12,11 @@ from tests.support.simulation import virtual_time
 from tests.support.simulation.cluster import SimulationFailed, simulate
 from tests.support.simulation.workload import Workload
 
-from sheepdog.daemon.objects import leases, volume_leases
-from sheepdog.daemon.objects.batch_decoder import BatchDecoder
-from sheepdog.daemon.objects.fanout import FanOut
-from sheepdog.daemon.recovery.run import lister
-from sheepdog.daemon.requests.peers import SUCCEEDED, PeerPool
+from sheepdog.daemon.data.objects import leases, volume_leases
+from sheepdog.daemon.data.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.data.objects.fanout import FanOut
+from sheepdog.daemon.data.requests.peers import SUCCEEDED, PeerPool
+from sheepdog.daemon.repair.recovery.run import lister
 
 from .cases import seeds, slow_except
 from .reaching import reaching, until

@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepdog.daemon.admin.health import Health
-from sheepdog.daemon.cluster.membership import Membership
+from sheepdog.daemon.control.admin.health import Health
+from sheepdog.daemon.control.cluster.membership import Membership
 from sheepdog.errors import RequestError
 from sheepdog.model.features import ALWAYS_ON, Versions
 
@@ -37,7 +37,7 @@ def knows(monkeypatch) -> dict[int, frozenset[str]]:
     monkeypatch.setattr(Membership, "_greeting", of_its_release(greeting))
     monkeypatch.setattr(Membership, "_transfer", of_its_release(transfer))
     monkeypatch.setattr(Health, "facts", report)
-    monkeypatch.setattr("sheepdog.daemon.cluster.features.KNOWN", NEWER)
+    monkeypatch.setattr("sheepdog.daemon.control.cluster.features.KNOWN", NEWER)
     return hosts
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.requests.fencing import FENCE_S, FENCE_S_MAX, Fences
+from sheepdog.daemon.data.requests.fencing import FENCE_S, FENCE_S_MAX, Fences
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op

@@ -4,8 +4,8 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.objects.direct_creations import PAUSE_S
-from sheepdog.daemon.volume_io.creations import WAIT_MAX_S
+from sheepdog.daemon.data.objects.direct_creations import PAUSE_S
+from sheepdog.daemon.data.volume_io.creations import WAIT_MAX_S
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.extensions import FORWARD_CREATE
 from sheepdog.wire.opcodes import Op

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from sheepdog.daemon.admin.admin import FORCE_RECOVER
+from sheepdog.daemon.control.admin.admin import FORCE_RECOVER
 from sheepdog.model.settings import Change
 
 from .operations import run

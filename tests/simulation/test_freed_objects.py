@@ -4,9 +4,9 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.objects.changes import Changes
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.volume_io.object_requests import Write
+from sheepdog.daemon.data.objects.changes import Changes
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.volume_io.object_requests import Write
 from sheepdog.model.ids import is_data
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from sheepdog.daemon.catalog import pending_children
-from sheepdog.daemon.catalog.renames import Renames
-from sheepdog.daemon.catalog.vdi_child import MARK_OFFSET, ChildMaker, PendingChild
-from sheepdog.daemon.cluster.barrier import Barrier
+from sheepdog.daemon.control.catalog import pending_children
+from sheepdog.daemon.control.catalog.renames import Renames
+from sheepdog.daemon.control.catalog.vdi_child import MARK_OFFSET, ChildMaker, PendingChild
+from sheepdog.daemon.control.cluster.barrier import Barrier
 from sheepdog.errors import ClusterUnavailable, ObjectNotFound, RequestError, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset

@@ -4,8 +4,8 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
-from sheepdog.daemon.objects.striped_undo import ShardUndo
+from sheepdog.daemon.data.objects.resync_scheduler import ResyncScheduler
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.results import Result

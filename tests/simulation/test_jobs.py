@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from sheepdog.client.management import JobFailed, NotFound
-from sheepdog.daemon.catalog.vdi_reclaim import Reclaimer
-from sheepdog.daemon.jobs import programs, records
+from sheepdog.daemon.control.catalog.vdi_reclaim import Reclaimer
+from sheepdog.daemon.control.jobs import programs, records
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import is_data
@@ -48,7 +48,7 @@ def hinder(monkeypatch, owner, name, error):
 @pytest.fixture
 def expected_bugs(monkeypatch):
     """The simulation takes a logged exception for a finding."""
-    monkeypatch.setattr(logging.getLogger("sheepdog.daemon.jobs.runner"), "disabled", True)
+    monkeypatch.setattr(logging.getLogger("sheepdog.daemon.control.jobs.runner"), "disabled", True)
 
 
 async def findings(one):

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from sheepdog.daemon.recovery.run.lister import Lister
-from sheepdog.daemon.recovery.transfer.missing import Missing
+from sheepdog.daemon.repair.recovery.run.lister import Lister
+from sheepdog.daemon.repair.recovery.transfer.missing import Missing
 from sheepdog.model.ids import is_data
 from sheepdog.model.settings import DRAINING, Change
 from sheepdog.wire.results import Result

@@ -7,20 +7,20 @@ import trio
 from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.cluster.barrier import PATIENCE_S
-from sheepdog.daemon.cluster.epoch_log import EpochLog
-from sheepdog.daemon.objects.changes import Changes
-from sheepdog.daemon.objects.discards import _Discard
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.primary import Primary
-from sheepdog.daemon.objects.references import References
-from sheepdog.daemon.objects.replica import Replica
-from sheepdog.daemon.requests.fencing import Fences
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.volume_io.block_device import DATA_PARTS_MAX
-from sheepdog.daemon.volume_io.map_writes import MapWrites
-from sheepdog.daemon.volume_io.object_requests import Write
-from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
+from sheepdog.daemon.control.cluster.barrier import PATIENCE_S
+from sheepdog.daemon.control.cluster.epoch_log import EpochLog
+from sheepdog.daemon.data.objects.changes import Changes
+from sheepdog.daemon.data.objects.discards import _Discard
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.objects.primary import Primary
+from sheepdog.daemon.data.objects.references import References
+from sheepdog.daemon.data.objects.replica import Replica
+from sheepdog.daemon.data.requests.fencing import Fences
+from sheepdog.daemon.data.requests.peers import PeerPool
+from sheepdog.daemon.data.volume_io.block_device import DATA_PARTS_MAX
+from sheepdog.daemon.data.volume_io.map_writes import MapWrites
+from sheepdog.daemon.data.volume_io.object_requests import Write
+from sheepdog.daemon.data.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import MAP_ENTRY_BYTES, map_offset

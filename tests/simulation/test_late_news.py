@@ -6,8 +6,8 @@ from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.volume_io.object_requests import Part
+from sheepdog.daemon.control.cluster import messages
+from sheepdog.daemon.data.volume_io.object_requests import Part
 from sheepdog.model.ids import inode_oid
 from sheepdog.wire.results import Result
 

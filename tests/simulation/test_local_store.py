@@ -13,11 +13,11 @@ from tests.support.simulation.cluster import SimulatedSheep, simulate
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.lost_writes import losses_of, note_torn_log
-from sheepdog.daemon.recovery.records.change_record import ChangeRecord
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.storage import opening
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.edges import opening
+from sheepdog.daemon.repair.disks.lost_writes import losses_of, note_torn_log
+from sheepdog.daemon.repair.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
@@ -87,7 +87,7 @@ def test_faults_on_the_local_store(machines, faults, seed):
 
     simulate(seed, scenario, setup="init")
 
-    assert not any(store.integrity.findings() for store in machines.stores.values())
+    assert not any(store.checked.integrity.findings() for store in machines.stores.values())
     assert bool(machines.replays) == (faults is killed)
 
 

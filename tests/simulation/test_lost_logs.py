@@ -8,7 +8,7 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulatedSheep, simulate
 
-from sheepdog.daemon.storage import opening
+from sheepdog.daemon.edges import opening
 from sheepdog.errors import ConfigError
 from sheepdog.model.ids import data_oid
 from sheepdog_redundancy_ec import sheepdog_redundancy
@@ -101,12 +101,14 @@ def test_one_node_loses_its_log(machines, tmp_path, policy, loss, seed):
 
         machines.damage = damage
         await scene.start(victim)
-        assert machines.stores[victim].integrity.is_outdated
+        assert machines.stores[victim].checked.integrity.is_outdated
         await scene.start(*others)
         await simulation.settled()
         await check()
 
-        await simulation.until(lambda: not machines.stores[victim].integrity.is_outdated, "the end of the doubt")
+        await simulation.until(
+            lambda: not machines.stores[victim].checked.integrity.is_outdated, "the end of the doubt"
+        )
         await simulation.kill(others[0])
         await simulation.settled()
         await check()
@@ -196,7 +198,7 @@ def test_the_only_node_loses_its_log(machines, tmp_path):
         assert await scene.read() == {b"1"}
 
         await scene.write(b"3")
-        await simulation.until(lambda: not machines.stores[0].integrity.is_outdated, "the end of the doubt")
+        await simulation.until(lambda: not machines.stores[0].checked.integrity.is_outdated, "the end of the doubt")
         await scene.crash()
         assert not scene.nodes[0].identity.accepted
         await scene.start(0)

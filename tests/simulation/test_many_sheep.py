@@ -8,8 +8,8 @@ import pytest
 from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.transfer.serve import VersionServer
-from sheepdog.daemon.requests.peers import PeerPool
+from sheepdog.daemon.data.requests.peers import PeerPool
+from sheepdog.daemon.repair.recovery.transfer.serve import VersionServer
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Request, Response

@@ -8,7 +8,7 @@ from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.measurements import Measurements
 from sheepdog.contracts.services import Volume, completed
-from sheepdog.daemon.catalog.commands import How, Which
+from sheepdog.daemon.control.catalog.commands import How, Which
 from sheepdog.daemon.sheep import Sheep
 
 MiB = 1 << 20

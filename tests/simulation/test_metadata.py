@@ -8,10 +8,10 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulationFailed
 
-from sheepdog.daemon.catalog.vid_rows import VidRows
-from sheepdog.daemon.cluster.barrier import Barrier
-from sheepdog.daemon.metadata.ordered import OrderedSettings
-from sheepdog.daemon.metadata.rows import Rows
+from sheepdog.daemon.control.catalog.vid_rows import VidRows
+from sheepdog.daemon.control.cluster.barrier import Barrier
+from sheepdog.daemon.control.metadata.ordered import OrderedSettings
+from sheepdog.daemon.control.metadata.rows import Rows
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.settings import LABELS, Change

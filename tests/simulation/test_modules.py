@@ -273,7 +273,7 @@ def test_a_classic_cluster_needs_no_module():
 
 def test_a_faulty_module_ends_no_node(monkeypatch):
     """Its exceptions are logged, and health shows that it cannot report. Only one that cannot start stops the start."""
-    for name in ("sheepdog.daemon.jobs.runner", "sheepdog.toolkit.settings_view"):
+    for name in ("sheepdog.daemon.control.jobs.runner", "sheepdog.toolkit.settings_view"):
         monkeypatch.setattr(logging.getLogger(name), "disabled", True)
 
     def faulty(context):

@@ -7,7 +7,7 @@ import trio
 from tests.support.simulation.cluster import simulate
 from tests.support.simulation.workload import Workload
 
-from sheepdog.daemon.requests.peers import ANSWER_S, CONNECT_S
+from sheepdog.daemon.data.requests.peers import ANSWER_S, CONNECT_S
 
 COPIES = 3
 
@@ -18,7 +18,7 @@ def test_a_dead_second_network_is_done_without(caplog):
 
     The log says so, no node leaves, and all replicas are equal.
     """
-    caplog.set_level(logging.WARNING, "sheepdog.daemon.requests.peers")
+    caplog.set_level(logging.WARNING, "sheepdog.daemon.data.requests.peers")
 
     async def scenario(simulation):
         await simulation.start(4)

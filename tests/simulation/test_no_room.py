@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import striped_undo
+from sheepdog.daemon.data.objects import striped_undo
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.management.errors import Unsafe
 from sheepdog.model.ids import data_oid

@@ -10,7 +10,7 @@ import trio
 from tests.support.simulation.cluster import simulate
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.volume_io.object_requests import Write
+from sheepdog.daemon.data.volume_io.object_requests import Write
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except

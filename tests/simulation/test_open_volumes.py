@@ -255,7 +255,7 @@ def test_long_outage():
 
 def test_errors_are_logged_with_their_cause(caplog):
     """For a guest of an open volume and for a classic client. Repeats do not flood the log."""
-    caplog.set_level(logging.INFO, "sheepdog.daemon.requests.failures")
+    caplog.set_level(logging.INFO, "sheepdog.daemon.data.requests.failures")
 
     async def scenario(simulation):
         dog, vid = await make_disk(simulation, 3, 1)

@@ -15,10 +15,10 @@ from collections import Counter
 import pytest
 from tests.support.simulation.cluster import SimulationFailed
 
-from sheepdog.daemon.admin.hosts.survey import Surveyor
-from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
-from sheepdog.daemon.recovery.run.lister import Lister
-from sheepdog.daemon.recovery.run.purge import Purger
+from sheepdog.daemon.control.admin.hosts.survey import Surveyor
+from sheepdog.daemon.data.objects.resync_scheduler import ResyncScheduler
+from sheepdog.daemon.repair.recovery.run.lister import Lister
+from sheepdog.daemon.repair.recovery.run.purge import Purger
 from sheepdog.model import health
 from sheepdog.model.census import RedundancyInUse
 from sheepdog_module_hosts.maintenance import HostMaintenance

@@ -7,15 +7,15 @@ import trio
 from tests.support.simulation.cluster import SimulationFailed
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.objects.attempts import Operation
-from sheepdog.daemon.recovery.decide.answers import Found
-from sheepdog.daemon.recovery.transfer.fetch import Finder
-from sheepdog.daemon.recovery.transfer.missing import Missing
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
-from sheepdog.daemon.requests.connection import ClientConnection
-from sheepdog.daemon.requests.peers import ANSWER_S, PeerLink
+from sheepdog.daemon.control.catalog.vdi import Vdis
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.objects.attempts import Operation
+from sheepdog.daemon.data.requests.connection import ClientConnection
+from sheepdog.daemon.data.requests.peers import ANSWER_S, PeerLink
+from sheepdog.daemon.repair.recovery.decide.answers import Found
+from sheepdog.daemon.repair.recovery.transfer.fetch import Finder
+from sheepdog.daemon.repair.recovery.transfer.missing import Missing
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.errors import ObjectNotFound, RequestError, TransportError
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.inode import map_offset

@@ -2,8 +2,8 @@
 
 import pytest
 
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
-from sheepdog.daemon.requests.retries import RETRYABLE
+from sheepdog.daemon.data.requests.retries import RETRYABLE
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.wire.results import Result
 
 from .cases import slow_except

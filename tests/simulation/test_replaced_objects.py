@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 import trio
 
-from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo
+from sheepdog.daemon.data.storage.shards import Shards
 from sheepdog.errors import StoreFull
 from sheepdog.model.ids import attribute_oid
 from sheepdog.wire.results import Result

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA
-from sheepdog.daemon.recovery.transfer.staging import Staging
+from sheepdog.daemon.repair.recovery.transfer.staging import Staging
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog.model.policy import CopyPolicy

@@ -5,8 +5,8 @@ import random
 import pytest
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.recovery.transfer import batches
+from sheepdog.daemon.repair.census.service import Censuses
+from sheepdog.daemon.repair.recovery.transfer import batches
 from sheepdog.errors import InvalidParameters
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
@@ -66,7 +66,7 @@ def test_generations(monkeypatch, tmp_path, trouble):
     if trouble == "refusal":
         monkeypatch.setattr(Censuses, "ask", old)
     elif trouble:
-        monkeypatch.setattr("sheepdog.daemon.recovery.transfer.batches.closest", outdated)
+        monkeypatch.setattr("sheepdog.daemon.repair.recovery.transfer.batches.closest", outdated)
     with real_stores(monkeypatch, tmp_path):
         moved = simulate(1, rebuilt, setup="init", redundancies=[sheepdog_redundancy()])
 

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from sheepdog.daemon.cluster.sick_nodes import FLAPS, HOLD_S_FIRST
+from sheepdog.daemon.control.cluster.sick_nodes import FLAPS, HOLD_S_FIRST
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, OFF, SERVE, SICK_HOSTS
 

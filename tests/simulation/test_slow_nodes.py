@@ -6,7 +6,7 @@ import pytest
 import trio
 from tests.support.fakes.store import MemoryStore
 
-from sheepdog.daemon.requests import latencies
+from sheepdog.daemon.data.requests import latencies
 from sheepdog.model.ids import data_oid
 
 from .cases import seeds

@@ -6,7 +6,7 @@ import pytest
 import trio
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.admin import space
+from sheepdog.daemon.control.admin import space
 from sheepdog.daemon.interfaces import RecoveryStatus
 from sheepdog.errors import ObjectNotFound
 from sheepdog.model.clusterinfo import ClusterFlag

@@ -7,11 +7,11 @@ import trio
 from tests.support.fakes.cluster import MemorySession
 from tests.support.simulation.host_parts import SimulatedStoreDirectory
 
-from sheepdog.daemon.catalog import spending
-from sheepdog.daemon.catalog.spending import Spending
-from sheepdog.daemon.recovery.run.absent_data import AbsentData
-from sheepdog.daemon.recovery.run.sweep import Sweeper
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.control.catalog import spending
+from sheepdog.daemon.control.catalog.spending import Spending
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.repair.recovery.run.absent_data import AbsentData
+from sheepdog.daemon.repair.recovery.run.sweep import Sweeper
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import SheepdogError, VdiNotFound
 from sheepdog.model.attribute import Attribute

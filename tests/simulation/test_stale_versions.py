@@ -7,14 +7,14 @@ import trio
 from tests.support.simulation.cluster import SimulatedSheep, simulate
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.admin.admin import Admin
-from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.recovery.records.versions import StaleIndex
-from sheepdog.daemon.recovery.run import stale_marker
-from sheepdog.daemon.recovery.run.completion import Completion
-from sheepdog.daemon.recovery.run.passes import Passes
-from sheepdog.daemon.recovery.run.planner import Planner
-from sheepdog.daemon.recovery.run.returning import SavedProgress
+from sheepdog.daemon.control.admin.admin import Admin
+from sheepdog.daemon.control.catalog.vdi import Vdis
+from sheepdog.daemon.repair.recovery.records.versions import StaleIndex
+from sheepdog.daemon.repair.recovery.run import stale_marker
+from sheepdog.daemon.repair.recovery.run.completion import Completion
+from sheepdog.daemon.repair.recovery.run.passes import Passes
+from sheepdog.daemon.repair.recovery.run.planner import Planner
+from sheepdog.daemon.repair.recovery.run.returning import SavedProgress
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op

@@ -20,7 +20,7 @@ import trio
 from tests.support.simulation.cluster import simulate
 
 from sheepdog import plugins
-from sheepdog.daemon.storage.offline import node as offline
+from sheepdog.daemon.data.storage.offline import node as offline
 from sheepdog.encryption import keyslots
 from sheepdog.encryption.luks import HEAD_BYTES, Header
 from sheepdog.errors import SheepdogError

@@ -7,7 +7,7 @@ import trio
 from tests.support.verifying import guest as verifying
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
+from sheepdog.daemon.data.objects import leases
 from sheepdog.model.ids import inode_oid, is_data, vid_of
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec.scheme import ErasureScheme
@@ -86,7 +86,7 @@ def test_only_new_volumes_get_the_unit(monkeypatch, setup):
         await simulation.format(copies=3, shift=20, policy=0x11)
         one = api(simulation, 0)
         with monkeypatch.context() as patch:
-            patch.setattr("sheepdog.daemon.metadata.codings.replace", lambda wanted, **_: wanted)
+            patch.setattr("sheepdog.daemon.control.metadata.codings.replace", lambda wanted, **_: wanted)
             await one.take_snapshot(await one.create_volume("old", MiB), "before")
         await one.take_snapshot("old", "after")
         await one.clone_snapshot(("old", "before"), "clone")

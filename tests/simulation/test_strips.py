@@ -6,7 +6,7 @@ from tests.support.simulation.cluster import simulate
 from tests.support.simulation.workload import Workload
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
+from sheepdog.daemon.data.objects import leases
 from sheepdog_redundancy_ec import sheepdog_redundancy
 
 from .cases import seeds, slow_except

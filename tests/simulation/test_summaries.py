@@ -13,16 +13,16 @@ from tests.support.simulation.cluster import SimulatedSheep, SimulationFailed, s
 from tests.support.simulation.workload import Workload
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.census.service import Censuses
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery.records import change_record, change_sources
-from sheepdog.daemon.recovery.records.change_record import ChangeRecord
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.recovery.records.versions import StaleIndex
-from sheepdog.daemon.recovery.run.passes import Passes
-from sheepdog.daemon.recovery.run.stale_marker import StaleMarker
-from sheepdog.daemon.recovery.transfer import batches
-from sheepdog.daemon.recovery.transfer.serve import VersionServer
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.repair.census.service import Censuses
+from sheepdog.daemon.repair.recovery.records import change_record, change_sources
+from sheepdog.daemon.repair.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.repair.recovery.records.notes import Notes
+from sheepdog.daemon.repair.recovery.records.versions import StaleIndex
+from sheepdog.daemon.repair.recovery.run.passes import Passes
+from sheepdog.daemon.repair.recovery.run.stale_marker import StaleMarker
+from sheepdog.daemon.repair.recovery.transfer import batches
+from sheepdog.daemon.repair.recovery.transfer.serve import VersionServer
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.inode import map_offset
@@ -296,7 +296,7 @@ async def sparse_writes(simulation, nodes):
 @pytest.fixture
 def short_memory(monkeypatch):
     """Recent writes are forgotten soon, so that they do not hide a gap in the record."""
-    monkeypatch.setattr("sheepdog.daemon.objects.resync_scheduler.LONG_PERIOD_S", 0.3)
+    monkeypatch.setattr("sheepdog.daemon.data.objects.resync_scheduler.LONG_PERIOD_S", 0.3)
 
 
 @pytest.mark.slow

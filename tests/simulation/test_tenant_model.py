@@ -344,7 +344,7 @@ def _items(volume):
 @pytest.mark.parametrize("seed", slow_except(seeds("0-19"), 4))
 def test_two_tenants_and_an_operator(seed, monkeypatch):
     """No tenant sees or changes what is outside its scope, exceeds its quota, or undoes what the operator has set."""
-    monkeypatch.setattr("sheepdog.daemon.metadata.settings.TOTAL_BYTES_MAX", SETTINGS_BYTES)
+    monkeypatch.setattr("sheepdog.daemon.control.metadata.settings.TOTAL_BYTES_MAX", SETTINGS_BYTES)
     with suppress(KeyError):  # so that the test also runs against a release without shares
         monkeypatch.setitem(sys.modules["sheepdog.model.shares"].DEFAULTS, "bytes", SETTINGS_BYTES // 8)
 

@@ -20,7 +20,7 @@ async def findings(operator, about):
 async def as_in_release_1_3(monkeypatch, call):
     """Awaits a tenant's call without the rules for names."""
     with monkeypatch.context() as patch:
-        patch.setattr("sheepdog.daemon.management.terms.Terms.check_new_name", lambda *_, **__: None)
+        patch.setattr("sheepdog.daemon.control.management.terms.Terms.check_new_name", lambda *_, **__: None)
         return await call
 
 
@@ -126,8 +126,8 @@ def test_s3_and_tenants_keep_their_own_volumes(monkeypatch):
 
 def test_renames_leave_few_rows(monkeypatch):
     """A tenant's volume keeps only some former names, and the rows of a renamed volume go after its deletion."""
-    monkeypatch.setattr("sheepdog.daemon.management.terms.FORMER_NAMES_MAX", 3)
-    monkeypatch.setattr("sheepdog.daemon.management.holdings.AT_ONCE", 1)
+    monkeypatch.setattr("sheepdog.daemon.control.management.terms.FORMER_NAMES_MAX", 3)
+    monkeypatch.setattr("sheepdog.daemon.control.management.holdings.AT_ONCE", 1)
 
     async def scenario(simulation, one, two):
         tenant, settings = api(simulation, 2, Scope("t-")), simulation.nodes[0].sheep.control.settings

@@ -115,7 +115,7 @@ def test_a_large_tenant_keeps_what_it_has(monkeypatch):
 
 def test_the_end_of_the_ids_is_foreseen(monkeypatch):
     """Health names the days that are left from a year before, on any node, and stops when the rate has fallen."""
-    monkeypatch.setattr("sheepdog.daemon.management.id_use.TENANTS_IDS_MAX", 150)
+    monkeypatch.setattr("sheepdog.daemon.control.management.id_use.TENANTS_IDS_MAX", 150)
 
     async def scenario(simulation, one, two):
         tenant = await with_token(simulation, "t", prefix="t-", share={"ids": 100})
@@ -147,7 +147,7 @@ def test_the_end_of_the_ids_is_foreseen(monkeypatch):
 @pytest.mark.slow
 def test_the_reserve(monkeypatch):
     """With full settings, health warns, a small tenant continues, and the operator can fence, revoke and delete."""
-    monkeypatch.setattr("sheepdog.daemon.metadata.settings.TOTAL_BYTES_MAX", 128 << 10)
+    monkeypatch.setattr("sheepdog.daemon.control.metadata.settings.TOTAL_BYTES_MAX", 128 << 10)
 
     async def scenario(simulation, one, two):
         large, small = [await with_token(simulation, name, prefix=name) for name in ("large", "small")]

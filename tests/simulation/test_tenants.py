@@ -264,7 +264,7 @@ def test_a_cluster_of_the_former_release():
 @pytest.mark.slow
 def test_records_do_not_pile_up(monkeypatch):
     """The records of deleted snapshots go, and those of the others stay."""
-    monkeypatch.setattr("sheepdog.daemon.management.holdings.AT_ONCE", 4)
+    monkeypatch.setattr("sheepdog.daemon.control.management.holdings.AT_ONCE", 4)
 
     async def scenario(simulation, one, two):
         tenant = api(simulation, 2, Scope(prefix="t-"))

@@ -5,7 +5,7 @@ import os
 import pytest
 from tests.support.simulation.cluster import SimulatedSheep, simulate
 
-from sheepdog.daemon.storage.log_ends import LogEnds
+from sheepdog.daemon.data.storage.log_ends import LogEnds
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind, scan
 from sheepdog.model.ring import Ring

@@ -11,7 +11,7 @@ from tests.support.fakes.cluster import MemoryDriver, MemorySession
 from tests.support.simulation.cluster import SimulatedSheep, simulate
 from tests.support.simulation.workload import Workload
 
-from sheepdog.daemon.requests.probes import Probes
+from sheepdog.daemon.data.requests.probes import Probes
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.health import Facts, Member, judge
 from sheepdog_redundancy_ec import sheepdog_redundancy

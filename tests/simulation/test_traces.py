@@ -9,8 +9,8 @@ from tests.support.simulation.cluster import Simulation, simulate
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.traces import Span
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.volume_io.tracing import TracedVolumes
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.volume_io.tracing import TracedVolumes
 
 MiB = 1 << 20
 BLOCK = 4096

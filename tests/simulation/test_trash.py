@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from sheepdog.client.management import Attachments, Changed, Scope
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
 from sheepdog.errors import InvalidParameters, RequestError, SheepdogError, VdiExists, VdiNotFound
 from sheepdog.model.ids import is_data
 

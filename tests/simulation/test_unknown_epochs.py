@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from sheepdog.daemon.cluster.epoch_log import EpochLog
-from sheepdog.daemon.recovery.run.returning import Returning
+from sheepdog.daemon.control.cluster.epoch_log import EpochLog
+from sheepdog.daemon.repair.recovery.run.returning import Returning
 from sheepdog.errors import TransportError
 from sheepdog.model.ids import data_oid
 from sheepdog.wire.opcodes import Op

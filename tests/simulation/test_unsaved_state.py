@@ -7,7 +7,7 @@ import trio
 from tests.support.simulation.cluster import SimulationFailed, simulate
 
 from sheepdog.daemon.identity import CRASHED
-from sheepdog.daemon.recovery.records import notes
+from sheepdog.daemon.repair.recovery.records import notes
 from sheepdog.errors import ConfigError
 
 from .outages import Scene, survive_ends

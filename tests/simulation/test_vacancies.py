@@ -9,15 +9,15 @@ import pytest
 import trio
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects import resync_scheduler
-from sheepdog.daemon.objects.resync_scheduler import PERIOD_S, ResyncScheduler
-from sheepdog.daemon.recovery.records import block_record
-from sheepdog.daemon.recovery.run.catch_up import CatchUp
-from sheepdog.daemon.recovery.transfer.block_copier import BlockCopier
-from sheepdog.daemon.recovery.transfer.missing import Missing
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
-from sheepdog.daemon.requests.peers import PeerLink, PeerPool
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.objects import resync_scheduler
+from sheepdog.daemon.data.objects.resync_scheduler import PERIOD_S, ResyncScheduler
+from sheepdog.daemon.data.requests.peers import PeerLink, PeerPool
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.repair.recovery.records import block_record
+from sheepdog.daemon.repair.recovery.run.catch_up import CatchUp
+from sheepdog.daemon.repair.recovery.transfer.block_copier import BlockCopier
+from sheepdog.daemon.repair.recovery.transfer.missing import Missing
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.model.ids import data_oid, index_of, is_data
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.settings import ASIDE, DEGRADED_WRITES, ON, SICK_HOSTS, Change

@@ -4,7 +4,7 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulatedSheep
 
-from sheepdog.daemon.admin.admin import FORCE_RECOVER
+from sheepdog.daemon.control.admin.admin import FORCE_RECOVER
 from sheepdog.errors import RequestError, SheepdogError
 
 from .guests import BLOCK, Guest, MiB

@@ -6,8 +6,8 @@ import pytest
 import trio
 from tests.support.simulation.cluster import SimulationFailed, simulate
 
-from sheepdog.daemon.cluster import joining, messages
-from sheepdog.daemon.requests.trust import EXPIRED
+from sheepdog.daemon.control.cluster import joining, messages
+from sheepdog.daemon.data.requests.trust import EXPIRED
 from sheepdog.errors import NotTrusted
 
 from .outages import Scene

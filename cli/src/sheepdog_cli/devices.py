@@ -276,7 +276,7 @@ def _check_unopened(path: str) -> None:
 
 def _opener(path: str) -> str | None:
     """Who has opened the device, or the whole disk of which it is a partition."""
-    from sheepdog.daemon.storage.disk_users import open_files
+    from sheepdog.daemon.data.storage.disk_users import open_files
 
     number = os.stat(path).st_rdev
     numbers, entry = {number}, f"/sys/dev/block/{os.major(number)}:{os.minor(number)}"

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sheepdog.daemon.storage.disk_users import obstacle
+from sheepdog.daemon.data.storage.disk_users import obstacle
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit.directories import may_exist
 from sheepdog_cli import devices

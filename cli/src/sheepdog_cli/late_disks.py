@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 
-from sheepdog.daemon.storage.identity_files import UNPLUGGED, read_identity
+from sheepdog.daemon.data.storage.identity_files import UNPLUGGED, read_identity
 from sheepdog.errors import ConfigError
 
 _NUMBERS = "/sys/dev/block"

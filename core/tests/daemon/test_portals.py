@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from sheepdog.daemon.catalog.portals import Server, choose
+from sheepdog.daemon.control.catalog.portals import Server, choose
 from sheepdog.model.node import NodeId
 from sheepdog.model.nvme import volume_uuid
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from sheepdog.daemon.admin.space_count import SHARD, ShardSizes
-from sheepdog.daemon.census.map_steps import advance, families, step
+from sheepdog.daemon.control.admin.space_count import SHARD, ShardSizes
+from sheepdog.daemon.repair.census.map_steps import advance, families, step
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState

@@ -5,7 +5,7 @@ from struct import pack
 
 import pytest
 
-from sheepdog.daemon.cluster.messages import pack_state, unpack_state
+from sheepdog.daemon.control.cluster.messages import pack_state, unpack_state
 from sheepdog.model.anchors import pack_scheme, recorded_scheme
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.reshaping import Intent

@@ -8,8 +8,8 @@ from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import StoreOptions
 from sheepdog.contracts.store_interfaces import ChecksumRecords
-from sheepdog.daemon.compat.object_store import saved_sums
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store import saved_sums
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import ASSORTED, KEY, get, put

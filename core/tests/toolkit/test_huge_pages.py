@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepdog.daemon.runtime.memory import give_back
+from sheepdog.daemon.data.runtime.memory import give_back
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.huge_pages import KEPT_BYTES_MAX, LENGTH_MAX, PAGE_BYTES, take
 from sheepdog.toolkit.net.splicing import cut

@@ -8,9 +8,9 @@ import anyio
 import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.data.requests.peers import PeerPool
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
 from sheepdog.model.node import NodeId
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP, RecordingReceiver, noise, until
 from sheepdog.toolkit import huge_pages

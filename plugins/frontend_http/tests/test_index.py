@@ -77,8 +77,8 @@ async def test_deleted_names_leave_the_index(sheep, monkeypatch):
     assert set(original_reads(sheep.hypervolumes, "a", "c")) == set(names[::100])
 
 
-async def released_version_writes(sheep, names):
-    """A sheep of 1.1.0 keeps the log, and no index."""
+async def store_without_index(sheep, names):
+    """As in a bucket that was stored with a log alone."""
     old = sheep.another(9)
     async with old.bucket() as bucket:
         bucket.container.follower = None
@@ -87,8 +87,8 @@ async def released_version_writes(sheep, names):
 
 async def test_a_bucket_without_an_index_gets_one(sheep):
     """The first listing reads every onode, and spares the other sheep that."""
-    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
-    await released_version_writes(sheep, names)
+    names = [b"%04d" % number for number in range(LOG_MAX + 100)]
+    await store_without_index(sheep, names)
     assert not records(sheep)
 
     assert await sheep.names() == names
@@ -99,8 +99,8 @@ async def test_a_bucket_without_an_index_gets_one(sheep):
 
 async def test_an_index_is_built_while_others_write(sheep):
     """More changes than the log holds, made during the scan, are not lost."""
-    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
-    await released_version_writes(sheep, names)
+    names = [b"%04d" % number for number in range(LOG_MAX + 100)]
+    await store_without_index(sheep, names)
     writer = sheep.another(5)
     async with sheep.bucket() as bucket:
         read = bucket.index._read
@@ -116,14 +116,14 @@ async def test_an_index_is_built_while_others_write(sheep):
     bucket.index._read = read_and_write
 
     assert await sheep.names() == names
-    assert len(names) > 2 * LOG_MAX
+    assert len(names) > 2 * LOG_MAX + 100
     assert await sheep.another().names() == names
 
 
 async def test_a_full_cluster_lists(sheep):
     """An index that cannot be stored serves from memory, so that clients can find what to delete."""
-    names = [b"%04d" % number for number in range(LOG_MAX + 1)]
-    await released_version_writes(sheep, names)
+    names = [b"%04d" % number for number in range(LOG_MAX + 100)]
+    await store_without_index(sheep, names)
 
     async def full(method, block):
         if method == "create":

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from sheepdog.contracts.store_interfaces import NewShard
-from sheepdog.daemon.recovery.peer_queries import ReplicasQuery
-from sheepdog.daemon.recovery.transfer import batches
+from sheepdog.daemon.repair.recovery.peer_queries import ReplicasQuery
+from sheepdog.daemon.repair.recovery.transfer import batches
 from sheepdog.errors import StoreFull
 from sheepdog.testing.kits.store import get
 from sheepdog.wire.without_zeros import Held, pack
@@ -37,7 +37,7 @@ def whole(one):
 
 def receive(node, keys, vouched=None):
     shards = [NewShard(one, SIZE, [(BLOCK, block(one))]) for one in keys]
-    node.store.create_many(shards, set(keys if vouched is None else vouched), durable=True)
+    node.store.create_many(shards, set(keys if vouched is None else vouched))
 
 
 def sent(node, keys, changing=()):

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles, Saved, pack_saved
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles, Saved, pack_saved
 from sheepdog.errors import ShardCorrupt
 from sheepdog.testing.kits.store import get, get_stale
 from sheepdog_store_packs.checksums import checksums_of

@@ -11,20 +11,20 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.contracts.store_interfaces import NewShard
-from sheepdog.daemon.compat.object_store.adapter import adapted
-from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.recovery.records.notes import FileNotes, Notes
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, replay
-from sheepdog.daemon.storage.opening import LocalStores
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import SmallWriteLog, UndoLog
-from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import JOURNAL, SMALL_WRITES, replay
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog, UndoLog
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.object_store.adapter import adapted
+from sheepdog.daemon.edges.object_store.journaled import JournaledWrites
+from sheepdog.daemon.edges.opening import LocalStores
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes, Notes
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.node import NodeId

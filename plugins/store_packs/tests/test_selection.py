@@ -6,18 +6,18 @@ import pytest
 
 from sheepdog import plugins
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.storage.backend import LocalBackend
+from sheepdog.daemon.data.storage.offline.node import StoppedNode
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.edges.opening import LocalStores
 from sheepdog.daemon.identity import Identity
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.runtime.executor import ThreadExecutor
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.backend import LocalBackend
-from sheepdog.daemon.storage.offline.node import StoppedNode
-from sheepdog.daemon.storage.opening import LocalStores
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import ConfigError, PluginMissing, RequestError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import Node, NodeId

@@ -11,9 +11,9 @@ import pytest
 
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.storage.opening import LocalStores
-from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.opening import LocalStores
 from sheepdog.errors import ConfigError, ShardCorrupt, SheepdogError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.node import NodeId

@@ -21,7 +21,7 @@ from faults import PROCESSES, QUORUM, WIRES, Fault, Scene, spec_of
 from load import Load
 from scenes import DRIVER, MiB, pattern, read_all, write
 
-from sheepdog.daemon.storage.small_writes import LOG_BYTES as STRIP_LOG_BYTES
+from sheepdog.daemon.data.storage.small_writes import LOG_BYTES as STRIP_LOG_BYTES
 from sheepdog.testing.processes import network
 from sheepdog.testing.processes.cluster import SheepCluster
 from sheepdog.testing.processes.services import missing_service

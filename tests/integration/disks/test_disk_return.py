@@ -8,11 +8,11 @@ import pytest
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.recovery.disk_return import DiskReturn
-from sheepdog.daemon.storage.identity_files import DiskRecord
-from sheepdog.daemon.storage.opening import LocalStores
-from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.data.storage.identity_files import DiskRecord
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.opening import LocalStores
+from sheepdog.daemon.repair.recovery.disk_return import DiskReturn
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import NodeId

@@ -15,7 +15,7 @@ from tests.support.vectors import store_facts, unpack_store
 
 from sheepdog.client import admin
 from sheepdog.client.volume import Volume
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
 from sheepdog.model.ids import data_oid, inode_oid, is_data
 from sheepdog.model.node import NodeId
 from sheepdog.testing.processes.cluster import SheepCluster, reserve_port, run_python, wait_until

@@ -8,7 +8,7 @@ from recovery_scenes import fill
 from scenes import MiB, read_all, vid_of_name, volume
 from thrift import wait_patiently
 
-from sheepdog.daemon.storage.upkeep import UPKEEP_S
+from sheepdog.daemon.data.storage.upkeep import UPKEEP_S
 from sheepdog.model.ids import is_data, vid_of
 from sheepdog_store_packs.merging import LAYERS_MIN
 

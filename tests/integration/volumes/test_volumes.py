@@ -30,7 +30,7 @@ from scenes import (
 
 from sheepdog.client import admin
 from sheepdog.client.management import Client
-from sheepdog.daemon.catalog.spending import DELETIONS_MAX
+from sheepdog.daemon.control.catalog.spending import DELETIONS_MAX
 from sheepdog.model.hashing import vdi_hash
 from sheepdog.model.ids import data_oid, is_inode
 from sheepdog.testing.processes.cluster import SheepCluster, run_python, wait_until

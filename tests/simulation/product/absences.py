@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager
 
-from sheepdog.daemon.cluster import membership
+from sheepdog.daemon.control.cluster import membership
 
 from . import limits
 from .faults import Faults

@@ -14,7 +14,7 @@ from tests.support.verifying.history import NEVER
 from sheepdog.client import admin, orders
 from sheepdog.client.management import Client
 from sheepdog.client.volume import VDI_STATE_VARIANT, Inode, Piece, Volume
-from sheepdog.daemon.scrub import scrub
+from sheepdog.daemon.repair.scrub import scrub
 from sheepdog.errors import SheepdogError, TransportError
 from sheepdog.management.errors import Unrestricted
 from sheepdog.model.policy import CopyPolicy

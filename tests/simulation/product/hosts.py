@@ -5,8 +5,8 @@ import signal
 from dataclasses import replace
 
 from sheepdog.daemon import process
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
 from sheepdog.daemon.sheep import Supervisor
-from sheepdog.daemon.storage.storedir import StoreDirectory
 from sheepdog.errors import SheepdogError
 from sheepdog_cli.sheep.main import parse
 from sheepdog_cli.sheep.setup.files import Settings

@@ -24,7 +24,7 @@ Not simulated at all: TLS, and with it the effect of a member's wrong clock on c
 drawn without limit); splicing.
 """
 
-from sheepdog.daemon.recovery.transfer.missing import ROOM_RETRY_S
+from sheepdog.daemon.repair.recovery.transfer.missing import ROOM_RETRY_S
 from sheepdog.toolkit.net.streams import HEARD_MS
 
 from .hosts import BASE

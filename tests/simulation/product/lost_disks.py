@@ -4,7 +4,7 @@ import errno
 import os
 import re
 
-from sheepdog.daemon.storage.disk_watch import PROBES
+from sheepdog.daemon.data.storage.disk_watch import PROBES
 from sheepdog.errors import RequestError
 from sheepdog.toolkit.filestore.disk import LABEL_FILE
 from sheepdog.wire.opcodes import Op

@@ -7,10 +7,10 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from sheepdog.daemon.catalog.deletions import Deletions
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
-from sheepdog.daemon.objects.leases import Leases
-from sheepdog.daemon.storage.write_log import CodedLog
+from sheepdog.daemon.control.catalog.deletions import Deletions
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.data.objects.leases import Leases
+from sheepdog.daemon.data.storage.write_log import CodedLog
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog_store_packs import moving
 from sheepdog_store_packs.commits import LoggedDisk

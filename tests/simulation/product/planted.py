@@ -2,17 +2,17 @@
 
 import os
 
-from sheepdog.daemon.catalog.spending import Spending
-from sheepdog.daemon.catalog.vdi import Vdis
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.undo_decisions import UndoState
-from sheepdog.daemon.objects.volume_leases import GrantedVolumes
-from sheepdog.daemon.recovery.decide import newest
-from sheepdog.daemon.recovery.disk_return import DiskReturn
-from sheepdog.daemon.requests.fencing import Fences
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.volume_io.guests import GuestVolume
+from sheepdog.daemon.control.catalog.spending import Spending
+from sheepdog.daemon.control.catalog.vdi import Vdis
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.objects.undo_decisions import UndoState
+from sheepdog.daemon.data.objects.volume_leases import GrantedVolumes
+from sheepdog.daemon.data.requests.fencing import Fences
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.volume_io.guests import GuestVolume
+from sheepdog.daemon.repair.recovery.decide import newest
+from sheepdog.daemon.repair.recovery.disk_return import DiskReturn
 from sheepdog.model import ring
 from sheepdog_cluster_raft import transport
 from sheepdog_cluster_raft.journal import DurableJournal

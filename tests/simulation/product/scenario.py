@@ -5,8 +5,8 @@ After each round the cluster must become healthy, and serve all data. At the end
 
 import re
 
+from sheepdog.daemon.data.storage.write_cache import DIRTY_S
 from sheepdog.daemon.identity import ACCEPT_FILE
-from sheepdog.daemon.storage.write_cache import DIRTY_S
 from sheepdog.errors import SheepdogError
 
 from .absences import Absences, rest_s

@@ -10,10 +10,11 @@ import xxhash
 
 from sheepdog import plugins
 from sheepdog.daemon import process
-from sheepdog.daemon.catalog import spending
-from sheepdog.daemon.objects import resync_scheduler, volume_leases
-from sheepdog.daemon.scrub import scrub
-from sheepdog.daemon.storage import opening, upkeep
+from sheepdog.daemon.control.catalog import spending
+from sheepdog.daemon.data.objects import resync_scheduler, volume_leases
+from sheepdog.daemon.data.storage import upkeep
+from sheepdog.daemon.edges import opening
+from sheepdog.daemon.repair.scrub import scrub
 from sheepdog.encryption import keyslots
 from sheepdog.toolkit import huge_pages
 from sheepdog.toolkit.net import tcp

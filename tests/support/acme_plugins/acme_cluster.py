@@ -1,4 +1,4 @@
-"""A cluster driver for a cluster of one, as somebody writes it who has only docs/plugins.md and the contracts."""
+"""A cluster driver for a cluster of one, as an author writes it who has only docs/plugins.md and the contracts."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from sheepdog import file_reads
-from sheepdog.daemon.runtime.ring import Ring
+from sheepdog.daemon.data.runtime.ring import Ring
 from sheepdog.file_reads import BLOCK_BYTES
 from sheepdog.toolkit import linux
 from sheepdog.toolkit.filestore.open_files import native

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from sheepdog.contracts.store import ObjectStore
-from sheepdog.daemon.compat.object_store.adapter import adapted
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.compat.object_store.checksums import Checksums
-from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.data.storage.local_store import LocalStore
+from sheepdog.daemon.edges.object_store.adapter import adapted
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store.checksums import Checksums
 
 
 def checksummed(engine: ObjectStore, files: ChecksumFiles, **more: Any) -> LocalStore:  # Any: as for ``Checksums``

@@ -52,13 +52,13 @@ from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
 from sheepdog.contracts.transport import Transport
-from sheepdog.daemon.cluster.disk_list import with_disks
-from sheepdog.daemon.compat.object_store.adapter import adapted
 from sheepdog.daemon.config import SheepConfig
+from sheepdog.daemon.control.cluster.disk_list import with_disks
+from sheepdog.daemon.control.modules.loading import Hooks
+from sheepdog.daemon.data.storage.local_store import LocalStore
+from sheepdog.daemon.edges.object_store.adapter import adapted
 from sheepdog.daemon.identity import Identity
-from sheepdog.daemon.modules.loading import Hooks
 from sheepdog.daemon.sheep import Sheep, SheepParts
-from sheepdog.daemon.storage.local_store import LocalStore
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.node import Node, NodeId, VnodeMode
 from sheepdog.plugins import installed_modules

@@ -11,7 +11,7 @@ import trio
 from tests.support.fakes.transport import Timers
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.recovery.records.notes import Notes, Progress
+from sheepdog.daemon.repair.recovery.records.notes import Notes, Progress
 from sheepdog.errors import SheepdogError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.epochs import EpochRecord

@@ -32,8 +32,8 @@ from sheepdog_cli.dog.snapshot_names import splits
 from sheepdog_cli.dog.values import NO_SELECTOR, Selector, parse_snapshot
 
 if TYPE_CHECKING:
-    from sheepdog.daemon.recovery.offline.volumes import OfflineVolumes, Piece, Volume
-    from sheepdog.daemon.storage.offline.node import StoppedNode
+    from sheepdog.daemon.data.storage.offline.node import StoppedNode
+    from sheepdog.daemon.repair.recovery.offline.volumes import OfflineVolumes, Piece, Volume
 
 app = Typer(name="store")
 
@@ -41,7 +41,7 @@ Paths = Annotated[list[str], Argument(metavar="<path>...")]
 
 
 def _open(paths: Sequence[str]) -> list[StoppedNode]:
-    from sheepdog.daemon.storage.offline.node import StoppedNode
+    from sheepdog.daemon.data.storage.offline.node import StoppedNode
     from sheepdog.plugins import read_stopped_disk
 
     with reporting(SheepdogError, code=EXIT_USAGE):
@@ -50,7 +50,7 @@ def _open(paths: Sequence[str]) -> list[StoppedNode]:
 
 def _gather(paths: Sequence[str]) -> OfflineVolumes:
     from sheepdog import plugins
-    from sheepdog.daemon.recovery.offline.volumes import OfflineVolumes
+    from sheepdog.daemon.repair.recovery.offline.volumes import OfflineVolumes
 
     nodes = _open(paths)
     with reporting(SheepdogError, code=EXIT_USAGE):
@@ -68,7 +68,7 @@ def check_store(paths: Paths) -> None:
     Each path is that of one node, as given to ``sheep``: BASE or BASE,DISK,... The directory of its journal may
     stand among the disks. If anything is damaged, it exits with 1.
     """
-    from sheepdog.daemon.storage.offline.checking import check, live_keys
+    from sheepdog.daemon.data.storage.offline.checking import check, live_keys
     from sheepdog.toolkit.filestore.disk import file_name
 
     damaged = False
@@ -181,7 +181,7 @@ def export_store(
 
 
 def _find(offline: OfflineVolumes, name: str, snapshot: Selector) -> Volume:
-    from sheepdog.daemon.recovery.offline.volumes import present_one
+    from sheepdog.daemon.repair.recovery.offline.volumes import present_one
 
     volumes = offline.volumes()[0]
     names = {one.header.name for one in volumes}

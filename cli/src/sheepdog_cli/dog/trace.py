@@ -1,4 +1,4 @@
-"""``dog trace``: traces a sheep by request (``sheepdog.daemon.requests.tracing``), or the original by function.
+"""``dog trace``: traces a sheep by request (``sheepdog.daemon.data.requests.tracing``), or the original by function.
 
 The buffer that ``disable`` fetches is an array of 80-byte items: i32 kind (0 entry, 1 return), thread name (20 bytes),
 i32 depth, function name (36 bytes), then two u64, the times of entry and return in nanoseconds.

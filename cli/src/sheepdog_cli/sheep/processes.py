@@ -76,7 +76,7 @@ def _log_directory(config: SheepConfig, family: list[SheepConfig]) -> str | None
 
 def _prepared(config: SheepConfig) -> SheepConfig | None:
     """The configuration after creating its directories; ``None`` if that failed, which was logged."""
-    from sheepdog.daemon.storage.storedir import create_directory
+    from sheepdog.daemon.data.storage.storedir import create_directory
 
     try:
         check_mounts(config)

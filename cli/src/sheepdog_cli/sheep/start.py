@@ -60,7 +60,7 @@ def check_mounts(config: SheepConfig) -> None:
 
     :raises StartError: one is not mounted.
     """
-    from sheepdog.daemon.storage.identity_files import read_identity
+    from sheepdog.daemon.data.storage.identity_files import read_identity
     from sheepdog_cli.late_disks import refuse_unmounted
 
     with suppress(ConfigError):  # ``prepare_paths`` reports it
@@ -78,8 +78,8 @@ def prepare_paths(config: SheepConfig) -> SheepConfig:
 
     :raises StartError: one cannot be made, or is not the one that the sheep used last; nothing was created then.
     """
-    from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
-    from sheepdog.daemon.storage.storedir import create_directory, parse_path
+    from sheepdog.daemon.data.storage.disk_survey import DirectoryRefused, survey
+    from sheepdog.daemon.data.storage.storedir import create_directory, parse_path
 
     path = parse_path(",".join((config.base, *config.disks)))
     config = replace(config, base=path.base, disks=path.disks)
@@ -230,7 +230,7 @@ def run(config: SheepConfig, early: logging.Handler, writer: int | None, *, term
     :param writer: the pipe for ``Starter``; ``None`` if no process waits for the start.
     :param terminal: stay attached to the terminal.
     """
-    from sheepdog.daemon.storage.storedir import StoreDirectory
+    from sheepdog.daemon.data.storage.storedir import StoreDirectory
 
     directory = StoreDirectory(config.base)
     try:

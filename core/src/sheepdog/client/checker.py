@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 THREADS = 8
-LOOKS = 3  # a difference that persists for this many reads is not a write in flight
+READS = 3  # a difference that persists for this many reads is not a write in flight
 PAUSE_S = 0.2
 BLOCK_BYTES = 4096  # the unit in which shards are compared; a multiple of a shard's part of any stripe
 
@@ -198,7 +198,7 @@ class Checker:
         """As ``_digests``, but without the differences that writes in flight cause."""
         digests, corrupt = self._digests(oid, nodes)
         written = False
-        for _ in range(LOOKS - 1):
+        for _ in range(READS - 1):
             if not self._in_doubt(digests):
                 break
             time.sleep(PAUSE_S)
@@ -270,7 +270,7 @@ class Checker:
         length = scheme.shard_bytes(object_bytes(oid, self._header.block_size_shift))
         shards, corrupt = self._read_shards(oid, nodes, length)
         steady: dict[int, bytearray] = shards
-        for _ in range(LOOKS - 1):
+        for _ in range(READS - 1):
             if len(shards) < len(nodes) or _fit(scheme, steady):
                 break
             time.sleep(PAUSE_S)

@@ -46,7 +46,7 @@ class Claim:
         self.note = note
 
     @classmethod
-    def look(cls, call: Call, name: bytes) -> Claim:
+    def read(cls, call: Call, name: bytes) -> Claim:
         """Reads the current vid and note of the name."""
         _, note = orders.settings(call, INCOMPLETE).get(name, (0, ""))
         try:
@@ -88,7 +88,7 @@ class Claim:
         try:
             answer = orders.conditional(self._call, [self.expected], change, **step)
         except Superseded:
-            now = Claim.look(self._call, self.name)
+            now = Claim.read(self._call, self.name)
             if note == self.note or now.note != note:
                 raise
             # Only this program knows the note, so the command was resent after its answer was lost.
@@ -101,6 +101,6 @@ class Claim:
         try:
             orders.conditional(self._call, [self.expected], [*changes, Change(INCOMPLETE, self.name, None)])
         except Superseded:
-            if Claim.look(self._call, self.name).expected != (self.name, self.vid, ""):
+            if Claim.read(self._call, self.name).expected != (self.name, self.vid, ""):
                 raise
         self.note = ""

@@ -199,7 +199,7 @@ def conditional(
     """Changes the settings and executes the step if the volumes are as expected, with no other command in between.
 
     :param changes: up to ``CHANGE_BYTES_MAX``.
-    :param step: ``then`` and its fields, as ``sheepdog.daemon.catalog.conditional_commands`` lists them.
+    :param step: ``then`` and its fields, as ``sheepdog.daemon.control.catalog.conditional_commands`` lists them.
     :raises Superseded: the volumes are not as expected.
     :raises SheepTooOld: the sheep does not know this command.
     :raises RequestError: as ``order``.

@@ -382,7 +382,7 @@ class OpenVolume(RemoteVolume):
         return _Link(turn, connection, self._told(response))
 
 
-def whoever(place: str) -> str:
+def user_at(place: str) -> str:
     """Describes the front end at ``place`` on this host to operators, as the user of the volumes that it opens."""
     text = f"{place} on {socket.gethostname()}"
     return os.fsencode(text)[: FIELD_BYTES - 1].decode("utf-8", "ignore")

@@ -12,7 +12,7 @@ from sheepdog.client.admin import Call
 from sheepdog.errors import RequestError
 from sheepdog.wire import commands
 
-LOOK_S = 1.0  # the polling interval while a disk is nearly full
+POLL_S = 1.0  # the polling interval while a disk is nearly full
 GRANT_S = 5.0  # how long an answer stays valid
 
 
@@ -54,7 +54,7 @@ class RoomGuard:
             if not told:
                 told = answer["crowded"]
                 self._say(f"Paused: {told}. Free some space, or press Ctrl-C to cancel")
-            if self._stopped.wait(LOOK_S):
+            if self._stopped.wait(POLL_S):
                 raise KeyboardInterrupt
         if told:
             self._say("There is room again, and the work continues")

@@ -373,7 +373,7 @@ class VolumeStates:
         for state in listed:
             if state.name in gone and is_temporary(state.tag):
                 with suppress(RequestError):  # a client reads it; the next run tries again
-                    if Claim.look(self.call, encode_name(state.name)).expected[1:] == (0, ""):
+                    if Claim.read(self.call, encode_name(state.name)).expected[1:] == (0, ""):
                         self.remove(state.name, state.tag)
 
     # ---- new volumes
@@ -399,7 +399,7 @@ class VolumeStates:
         :raises InvalidParameters: no volume can be so large.
         """
         note = new_note(f"is being restored from {origin}; until that has ended nobody can open it")
-        claim = Claim.look(self.call, encode_name(name))
+        claim = Claim.read(self.call, encode_name(name))
         if claim.note and claim.why != note.partition(DETAILS)[0]:
             raise VdiExists(
                 f"{name} {claim.why}. Resume that operation, or delete the incomplete volume: dog vdi delete "

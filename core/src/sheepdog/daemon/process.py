@@ -27,30 +27,30 @@ from sheepdog.contracts.frontend import FrontEnd
 from sheepdog.contracts.redundancy import RedundancyFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.transport import Transport
-from sheepdog.daemon.cluster.disk_list import with_disks
-from sheepdog.daemon.compat.migrations import settings_files
 from sheepdog.daemon.config import POOLS, POOLS_RENAMED, SheepConfig
-from sheepdog.daemon.disk_bay import DiskBay, blamed
-from sheepdog.daemon.lost_writes import losses_of
-from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.runtime.awaiting import SharedQuery
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.runtime.dog import Dog
-from sheepdog.daemon.runtime.executor import ThreadExecutor
-from sheepdog.daemon.runtime.loop_watch import LoopWatch
-from sheepdog.daemon.runtime.memory import give_back, keep_freed, keep_started
-from sheepdog.daemon.runtime.memory_watch import MemoryWatch
-from sheepdog.daemon.runtime.shortages import shortages
-from sheepdog.daemon.scrub.notes import ScrubNotes
+from sheepdog.daemon.control.cluster.disk_list import with_disks
+from sheepdog.daemon.data.runtime.awaiting import SharedQuery
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.runtime.dog import Dog
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.runtime.loop_watch import LoopWatch
+from sheepdog.daemon.data.runtime.memory import give_back, keep_freed, keep_started
+from sheepdog.daemon.data.runtime.memory_watch import MemoryWatch
+from sheepdog.daemon.data.runtime.shortages import shortages
+from sheepdog.daemon.data.storage.disk_identity import FileIdentity
+from sheepdog.daemon.data.storage.disk_survey import Survey, survey
+from sheepdog.daemon.data.storage.disk_watch import DiskWatch
+from sheepdog.daemon.data.storage.drives import BlockDevices, KnownDrives
+from sheepdog.daemon.data.storage.identity_files import read_host_file
+from sheepdog.daemon.data.storage.local_store import LocalStore
+from sheepdog.daemon.data.storage.manifest import check_history
+from sheepdog.daemon.data.storage.storedir import StoreDirectory, check_config, check_vnodes
+from sheepdog.daemon.edges.migrations import settings_files
+from sheepdog.daemon.repair.disks.bay import DiskBay, blamed
+from sheepdog.daemon.repair.disks.lost_writes import losses_of
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
+from sheepdog.daemon.repair.scrub.notes import ScrubNotes
 from sheepdog.daemon.sheep import Sheep, SheepParts, Supervisor
-from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_survey import Survey, survey
-from sheepdog.daemon.storage.disk_watch import DiskWatch
-from sheepdog.daemon.storage.drives import BlockDevices, KnownDrives
-from sheepdog.daemon.storage.identity_files import read_host_file
-from sheepdog.daemon.storage.local_store import LocalStore
-from sheepdog.daemon.storage.manifest import check_history
-from sheepdog.daemon.storage.storedir import StoreDirectory, check_config, check_vnodes
 from sheepdog.encryption.passphrases import Passphrases
 from sheepdog.errors import ConfigError, PluginError, SheepdogError, StoreError
 from sheepdog.file_reads import is_unreadable

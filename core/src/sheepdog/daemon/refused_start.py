@@ -7,14 +7,14 @@ from contextlib import suppress
 import anyio
 
 from sheepdog import plugins
-from sheepdog.daemon.cluster.refusals import tell_refusal
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.requests.peers import PeerPool
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.runtime.spawner import Spawner
-from sheepdog.daemon.storage.disk_identity import peers_of
-from sheepdog.daemon.storage.identity_files import read_host_file, read_identity
+from sheepdog.daemon.control.cluster.refusals import tell_refusal
+from sheepdog.daemon.data.requests.peers import PeerPool
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.runtime.spawner import Spawner
+from sheepdog.daemon.data.storage.disk_identity import peers_of
+from sheepdog.daemon.data.storage.identity_files import read_host_file, read_identity
 from sheepdog.errors import SheepdogError
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.net.streams import split_address

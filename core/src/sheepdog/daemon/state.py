@@ -66,7 +66,7 @@ class SheepState:
         self.excluded = False  # has left because its data path is broken, and waits until it works
         self.flushes = True  # false with ``-n``, with which a power loss can undo any write
         self.lacks_disks = False
-        """This storage node runs without its disks (``disk_manager``). ``me`` says so from its next join on."""
+        """This storage node runs without its disks (``repair.disks``). ``me`` says so from its next join on."""
         self.alive: Callable[[], bool] = always
         """Whether this sheep is certainly still a member, so that no node can have seen its ``Left``.
 

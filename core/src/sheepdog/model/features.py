@@ -69,6 +69,10 @@ class FeatureSet(NamedTuple):
         """The union of both."""
         return FeatureSet(self.on | other.on, self.allowed | other.allowed)
 
+    def with_always_on(self) -> FeatureSet:
+        """These features, and those that a stored cluster may still lack."""
+        return self._replace(on=self.on | ALWAYS_ON)
+
     def pack(self) -> list[list[str]]:
         """For CBOR and JSON."""
         return [sorted(self.on), sorted(self.allowed)]

@@ -1,4 +1,4 @@
-"""Settings of the cluster: texts that operators have set, by subject and name (``daemon.metadata.settings``)."""
+"""Settings of the cluster: texts that operators have set, by subject and name (``metadata.settings`` of the daemon)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """What every node knows of every VDI without reading its inode: redundancy, object size, read-only flag and lock.
 
 Unlike the original's, our nodes also know its name, so that a volume has a name while its inode is unreadable. The name
-is sent beside the 1428 bytes of the state (``daemon/cluster/messages.py``), never in them.
+is sent beside the 1428 bytes of the state (``daemon/control/cluster/messages.py``), never in them.
 
 Locks belong to the sheep that a client talked to (a node id), and exist only in clusters formatted with ``-l``. A
 shared lock lets several gateways serve one VDI: at most one participant is *modified* (its cached inode is newer than

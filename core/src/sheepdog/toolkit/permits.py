@@ -2,7 +2,7 @@
 
 A node authenticates a request on arrival, by what it knows then. But the request may wait for a long time, and a node
 that was frozen does not know of a revocation. So the code that authenticates registers a check here, and the node
-repeats it once the change has its place in the total order (``daemon.cluster.sequencer``).
+repeats it once the change has its place in the total order (``daemon.control.cluster.sequencer``).
 """
 
 from __future__ import annotations

@@ -7,10 +7,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from sheepdog.daemon.cluster.barrier import Barrier
-from sheepdog.daemon.cluster.transfer import BARRIER
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.runtime.batcher import Batcher
+from sheepdog.daemon.control.cluster.barrier import Barrier
+from sheepdog.daemon.control.cluster.transfer import BARRIER
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.runtime.batcher import Batcher
 from sheepdog.errors import ClusterUnavailable, RequestError
 from sheepdog.model.ids import inode_oid
 from sheepdog.wire.header import Request

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.cluster.crash_watch import CrashWatch, watched
-from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.control.cluster.crash_watch import CrashWatch, watched
+from sheepdog.daemon.data.runtime.clock import SystemClock
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.node import Node, NodeId

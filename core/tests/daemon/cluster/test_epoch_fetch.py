@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.cluster.epoch_log import EpochLog
+from sheepdog.daemon.control.cluster.epoch_log import EpochLog
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.wire.header import Response

@@ -9,7 +9,7 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.cluster.local_volumes import local_states
+from sheepdog.daemon.control.cluster.local_volumes import local_states
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
 

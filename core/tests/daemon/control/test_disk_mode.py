@@ -2,8 +2,8 @@
 
 import pytest
 
-from sheepdog.daemon.cluster.admission import Member, Transfer, refusal
-from sheepdog.daemon.cluster.messages import Greeting
+from sheepdog.daemon.control.cluster.admission import Member, Transfer, refusal
+from sheepdog.daemon.control.cluster.messages import Greeting
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import JoinRefused
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterInfo, ClusterStatus

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.catalog.interface import MapLeaseListener
-from sheepdog.daemon.catalog.map_leases import MapLeases, Party
+from sheepdog.daemon.control.catalog.interface import MapLeaseListener
+from sheepdog.daemon.control.catalog.map_leases import MapLeases, Party
 from sheepdog.errors import ClusterUnavailable, SessionLost, VdiNotFound
 from sheepdog.model.node import NodeId
 

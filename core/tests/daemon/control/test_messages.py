@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sheepdog.contracts.cluster import PAYLOAD_BYTES_MAX
-from sheepdog.daemon.cluster import messages
-from sheepdog.daemon.cluster.admission import Member, Transfer
-from sheepdog.daemon.cluster.messages import Greeting
-from sheepdog.daemon.cluster.sequencer import Sequencer
+from sheepdog.daemon.control.cluster import messages
+from sheepdog.daemon.control.cluster.admission import Member, Transfer
+from sheepdog.daemon.control.cluster.messages import Greeting
+from sheepdog.daemon.control.cluster.sequencer import Sequencer
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.errors import ClusterUnavailable, PayloadTooLarge, ProtocolError, SessionLost
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus

@@ -74,7 +74,7 @@ async def test_a_deletion_goes_on_after_a_restart(flags):
 
 async def test_a_deletion_whose_inode_is_lost(monkeypatch):
     """A deletion whose inode is lost in the middle still ends, so that no client waits for ever."""
-    monkeypatch.setattr("sheepdog.daemon.jobs.runner.RETRY_S", 0.05)
+    monkeypatch.setattr("sheepdog.daemon.control.jobs.runner.RETRY_S", 0.05)
     async with machines() as world:
         sheep = await one_sheep(world)
         await sheep.new_vdi(b"test", size=40 * MiB)

@@ -5,8 +5,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from sheepdog.daemon.catalog.pending_children import PendingChildren
-from sheepdog.daemon.catalog.vdi_child import HEAD_BYTES
+from sheepdog.daemon.control.catalog.pending_children import PendingChildren
+from sheepdog.daemon.control.catalog.vdi_child import HEAD_BYTES
 from sheepdog.errors import ObjectAbsent, RequestError
 from sheepdog.model.absentees import Absentee
 from sheepdog.model.ids import inode_oid, vid_of

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from sheepdog.daemon.cluster import messages
+from sheepdog.daemon.control.cluster import messages
 from sheepdog.errors import ProtocolError
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader

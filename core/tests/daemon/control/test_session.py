@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from sheepdog.contracts.cluster import ClusterDriver, ClusterSession
-from sheepdog.daemon.cluster.session import REJOIN_MAX_S, REJOIN_S, STEADY_S, SessionOwner
+from sheepdog.daemon.control.cluster.session import REJOIN_MAX_S, REJOIN_S, STEADY_S, SessionOwner
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import ClusterUnavailable, SessionLost
 from sheepdog.model.node import Node, NodeId

@@ -16,9 +16,9 @@ from tests.support.fakes.cluster import MemoryCluster
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.services import Services
 from sheepdog.contracts.store import REPLICA, ShardKey, Usage
-from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.cluster.disk_list import with_disks
-from sheepdog.daemon.control import Control, ControlOptions, DataPlane
+from sheepdog.daemon.control.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.control.cluster.disk_list import with_disks
+from sheepdog.daemon.control_plane import Control, ControlOptions, DataPlane
 from sheepdog.daemon.interfaces import RecoveryStatus
 from sheepdog.daemon.schemes import Schemes
 from sheepdog.daemon.state import SheepState

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from sheepdog.daemon.compat.migrations.settings_files import rows_of
-from sheepdog.daemon.metadata import log
-from sheepdog.daemon.metadata.rows import Position, Rows
-from sheepdog.daemon.storage.state_logs import read_log, spoil_log, write_log
+from sheepdog.daemon.control.metadata import log
+from sheepdog.daemon.control.metadata.rows import Position, Rows
+from sheepdog.daemon.data.storage.state_logs import read_log, spoil_log, write_log
+from sheepdog.daemon.edges.migrations.settings_files import rows_of
 from sheepdog.model.settings import ATTACHED, BACKED_UP, IDENTITY, LABELS, LIMIT, TASK, TRASHED, TRASHED_SETTING
 from sheepdog.toolkit.settings_view import Setting
 

@@ -15,11 +15,11 @@ from tests.support.fakes.local_stores import checksummed
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.client.connection import Connection
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects.batch_decoder import BatchDecoder
-from sheepdog.daemon.requests.client import LATE_S
-from sheepdog.daemon.requests.connection import ClientConnection
-from sheepdog.daemon.requests.loads import Loads
+from sheepdog.daemon.data.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.data.requests.client import LATE_S
+from sheepdog.daemon.data.requests.connection import ClientConnection
+from sheepdog.daemon.data.requests.loads import Loads
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.toolkit import huge_pages
@@ -216,7 +216,7 @@ async def test_another_holder_has_it(make_store, served):
 @pytest.mark.parametrize(("limit", "value"), [("INFLIGHT_MAX", 256), ("INFLIGHT_BYTES_MAX", 256 * BLOCK)])
 async def test_flood(make_store, served, monkeypatch, limit, value):
     """A client that asks for more than it takes is not read from; afterwards it gets everything."""
-    monkeypatch.setattr(f"sheepdog.daemon.requests.connection.{limit}", value)
+    monkeypatch.setattr(f"sheepdog.daemon.data.requests.connection.{limit}", value)
     throttle, paused = ClientConnection._throttle, []
     monkeypatch.setattr(ClientConnection, "_throttle", lambda self: (throttle(self), paused.append(self._paused)))
     async with planes(3, make_store, sheepdog_transport, copies=1) as sheep:
@@ -232,7 +232,7 @@ async def test_flood(make_store, served, monkeypatch, limit, value):
 
 async def test_unread_and_unanswered(make_store, monkeypatch):
     """The end of such a connection may lie behind its unread requests, so no change of its client is repeated."""
-    monkeypatch.setattr("sheepdog.daemon.requests.connection.INFLIGHT_MAX", 2)
+    monkeypatch.setattr("sheepdog.daemon.data.requests.connection.INFLIGHT_MAX", 2)
     async with planes(1, make_store, sheepdog_transport, copies=1) as (plane,):
         plane.dispatcher.now = clock = Mock(return_value=0.0)
         channel = Mock(identity=None, congested=False, remote="127.0.0.1:1", local="127.0.0.1:2")
@@ -288,18 +288,17 @@ async def test_corrupt_elsewhere(make_store, served, tmp_path):
         assert len(found) == 1
 
 
-@pytest.mark.parametrize("cached", [True, False])
-async def test_large_read_leaves_the_loop_free(make_store, monkeypatch, cached):
-    """A worker thread reads it. The answer is right even if that misses the cache or meets a write."""
+async def test_large_read_leaves_the_loop_free(make_store, monkeypatch):
+    """A worker thread reads it."""
     async with planes(3, make_store, sheepdog_transport) as sheep:
         await begin(sheep)
-        store, threads = sheep[0].store, []
+        store, threads = sheep[0].shards.store.checked, []
 
-        def read(*words, **more):
+        def read(*words, real=store.read_verified, **more):
             threads.append(threading.current_thread())
-            return store.read_into(*words, **more) if cached else None
+            return real(*words, **more)
 
-        monkeypatch.setattr(store, "try_read_into", read)
+        monkeypatch.setattr(store, "read_verified", read)
         answers = await ask(sheep[0], [(OID, 0, OBJECT), (OID, BLOCK, OBJECT)])
 
         assert [body for _, body in answers] == [CONTENT, CONTENT[BLOCK:] + bytes(BLOCK)]

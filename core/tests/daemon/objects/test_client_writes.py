@@ -9,8 +9,8 @@ import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from sheepdog.builtin.tcp import sheepdog_transport
-from sheepdog.daemon.requests import server
-from sheepdog.daemon.requests.loads import Loads
+from sheepdog.daemon.data.requests import server
+from sheepdog.daemon.data.requests.loads import Loads
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.toolkit import huge_pages
 from sheepdog.wire.codec import WIDE_RECEIVE_BYTES

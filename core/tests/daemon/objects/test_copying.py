@@ -12,8 +12,8 @@ from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects.copying import AHEAD, PIECE_BYTES
+from sheepdog.daemon.data.objects.copying import AHEAD, PIECE_BYTES
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ObjectNotFound, ShardCorrupt
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid

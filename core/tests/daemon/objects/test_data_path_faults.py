@@ -12,11 +12,11 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.divergent import LOG_MAX, DivergentObjects
-from sheepdog.daemon.objects.fanout import FanOut
-from sheepdog.daemon.objects.primary import PlainChange
-from sheepdog.daemon.requests import connection, retries
-from sheepdog.daemon.requests.client import Client
+from sheepdog.daemon.data.objects.divergent import LOG_MAX, DivergentObjects
+from sheepdog.daemon.data.objects.fanout import FanOut
+from sheepdog.daemon.data.objects.primary import PlainChange
+from sheepdog.daemon.data.requests import connection, retries
+from sheepdog.daemon.data.requests.client import Client
 from sheepdog.errors import ShardCorrupt, SheepdogError, StoreBusy, StoreDeviceError
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.model.ids import data_oid, inode_oid, ledger_oid, vid_of

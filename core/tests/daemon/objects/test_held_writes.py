@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.objects.replica import Replica
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.data.objects.replica import Replica
 from sheepdog.wire.peer_messages import ReplicaDiscard
 from sheepdog.wire.results import Result
 

@@ -9,10 +9,10 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.peers import LOST
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.requests.client import Client
+from sheepdog.daemon.data.requests.peers import LOST
+from sheepdog.daemon.data.runtime.awaiting import result_of
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.kits.transport import until

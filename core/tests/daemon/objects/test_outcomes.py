@@ -7,10 +7,10 @@ from unittest.mock import MagicMock
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.objects.flushes import CONFIRM_S, Flushes
-from sheepdog.daemon.objects.primary import PlainChange, Primary
-from sheepdog.daemon.objects.replica import Replica
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.data.objects.flushes import CONFIRM_S, Flushes
+from sheepdog.daemon.data.objects.primary import PlainChange, Primary
+from sheepdog.daemon.data.objects.replica import Replica
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import Node, NodeId

@@ -8,9 +8,9 @@ from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects.batch_decoder import BatchDecoder
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.wire.header import HEADER_BYTES

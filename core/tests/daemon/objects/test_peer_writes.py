@@ -10,11 +10,12 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.objects.batch_decoder import BatchDecoder
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.storage.local_store import LocalStore
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.objects.batch_decoder import BatchDecoder
+from sheepdog.daemon.data.requests.client import Client
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.data.storage.local_store import LocalStore
+from sheepdog.daemon.edges.object_store.adapter import adapted
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus
 from sheepdog.model.ids import data_oid
@@ -286,7 +287,7 @@ class Disk(LocalStore):
     """A store whose flushes wait, or fail, when they are told to."""
 
     def __init__(self, inner):
-        super().__init__(inner)
+        super().__init__(inner, (store := adapted(inner)).checked, store.abilities)
         self.free = threading.Event()
         self.free.set()
         self.failing = 0

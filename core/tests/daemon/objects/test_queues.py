@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepdog.daemon.objects.queues import ObjectQueues
+from sheepdog.daemon.data.objects.queues import ObjectQueues
 from sheepdog.wire.results import Result
 
 OID = 7

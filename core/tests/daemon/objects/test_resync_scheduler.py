@@ -8,9 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.objects.resync_scheduler import FEW_NOTES, LONG_PERIOD_S, PERIOD_S, ResyncScheduler
-from sheepdog.daemon.runtime.pulse import BEAT_S
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.data.objects.resync_scheduler import FEW_NOTES, LONG_PERIOD_S, PERIOD_S, ResyncScheduler
+from sheepdog.daemon.data.runtime.pulse import BEAT_S
 from sheepdog.model.clusterinfo import ClusterStatus
 from sheepdog.wire.results import Result
 

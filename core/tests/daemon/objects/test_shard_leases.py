@@ -9,11 +9,11 @@ import pytest
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.objects.resync_scheduler import ResyncScheduler
-from sheepdog.daemon.objects.striped_undo import BORROWED
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.peers import LOST, PeerLink
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.objects.resync_scheduler import ResyncScheduler
+from sheepdog.daemon.data.objects.striped_undo import BORROWED
+from sheepdog.daemon.data.requests.client import Client
+from sheepdog.daemon.data.requests.peers import LOST, PeerLink
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.extensions import STRIP_DECIDE

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from tests.support.fakes.store import MemoryStore
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.striped import StripeWrite, _Segments, pieces_of
-from sheepdog.daemon.objects.striped_undo import ShardUndo
+from sheepdog.daemon.data.objects.striped import StripeWrite, _Segments, pieces_of
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo
 from sheepdog.daemon.schemes import scheme_for
 from sheepdog.errors import ConfigError
 from sheepdog.model.ids import attribute_oid, data_oid, vmstate_oid

@@ -12,12 +12,12 @@ from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.services import completed
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects import striped
-from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.undo_memory import UndoMemory
-from sheepdog.daemon.volume_io.object_io import error_of
+from sheepdog.daemon.data.objects import striped
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.undo_memory import UndoMemory
+from sheepdog.daemon.data.volume_io.object_io import error_of
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import RequestError, ShardCorrupt, SheepdogError
 from sheepdog.model.ids import attribute_oid, data_oid
 from sheepdog.wire.extensions import STRIP_WRITE

@@ -7,8 +7,8 @@ import itertools
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.undo_decisions import Resolve, state_in
-from sheepdog.daemon.storage.undo_memory import Record, UndoMemory
+from sheepdog.daemon.data.objects.undo_decisions import Resolve, state_in
+from sheepdog.daemon.data.storage.undo_memory import Record, UndoMemory
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import NodeId
 

@@ -11,9 +11,9 @@ import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases, volume_leases
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.peers import LOST
+from sheepdog.daemon.data.objects import leases, volume_leases
+from sheepdog.daemon.data.requests.client import Client
+from sheepdog.daemon.data.requests.peers import LOST
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState
 from sheepdog.testing.kits.transport import until
@@ -216,7 +216,7 @@ async def test_new_epoch(scene):
 
 async def test_earlier_release_refuses(scene, monkeypatch):
     """It takes the request for that of an inode's lease. The gateway does not ask again soon."""
-    monkeypatch.setattr("sheepdog.daemon.objects.peer_requests.is_volume", lambda _: False)
+    monkeypatch.setattr("sheepdog.daemon.data.objects.peer_requests.is_volume", lambda _: False)
     async with scene() as it:
         results, answered = [], volume_leases.HeldVolumes._answered
         monkeypatch.setattr(

@@ -10,10 +10,10 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects import leases
-from sheepdog.daemon.requests import peers
-from sheepdog.daemon.requests.client import Client
-from sheepdog.daemon.requests.loads import Loads
+from sheepdog.daemon.data.objects import leases
+from sheepdog.daemon.data.requests import peers
+from sheepdog.daemon.data.requests.client import Client
+from sheepdog.daemon.data.requests.loads import Loads
 from sheepdog.errors import ConfigError, StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.model.vdi_state import VdiState

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery.run import allowance
-from sheepdog.daemon.recovery.run.allowance import RATE_FIRST, RATE_MAX, RATE_MIN, STEP_S, Allowance, Allowances
+from sheepdog.daemon.repair.recovery.run import allowance
+from sheepdog.daemon.repair.recovery.run.allowance import RATE_FIRST, RATE_MAX, RATE_MIN, STEP_S, Allowance, Allowances
 from sheepdog.errors import InvalidParameters
 from sheepdog.model.node import NodeId
 

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from sheepdog.daemon.recovery.records import block_record
-from sheepdog.daemon.recovery.records.block_record import OFFSET_MAX, WHOLE, BlockRecord, add_changes, blocks_of
+from sheepdog.daemon.repair.recovery.records import block_record
+from sheepdog.daemon.repair.recovery.records.block_record import OFFSET_MAX, WHOLE, BlockRecord, add_changes, blocks_of
 
 EPOCH = 5
 

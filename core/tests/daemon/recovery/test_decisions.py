@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
-from sheepdog.daemon.recovery.decide.coverage import covers
-from sheepdog.daemon.recovery.decide.newest import AskRing, AskShard, AskUnchanged, Search
-from sheepdog.daemon.recovery.decide.validity import can_stand_by, excluded_in, keeps_all, standby_lasts
+from sheepdog.daemon.repair.recovery.decide.answers import LIVE, Answer
+from sheepdog.daemon.repair.recovery.decide.coverage import covers
+from sheepdog.daemon.repair.recovery.decide.newest import AskRing, AskShard, AskUnchanged, Search
+from sheepdog.daemon.repair.recovery.decide.validity import can_stand_by, excluded_in, keeps_all, standby_lasts
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.model.policy import CopyPolicy
 from sheepdog.model.ring import Ring

@@ -6,7 +6,7 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.recovery.records.notes import Absence, FileNotes, read_progress
+from sheepdog.daemon.repair.recovery.records.notes import Absence, FileNotes, read_progress
 from sheepdog.model.ring import Ring
 from sheepdog.toolkit.state_files import read_state_file, write_state_file
 

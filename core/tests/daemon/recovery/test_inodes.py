@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from sheepdog.daemon.recovery.run import pace
-from sheepdog.daemon.recovery.transfer import asking
-from sheepdog.daemon.requests.connection import ClientConnection
+from sheepdog.daemon.data.requests.connection import ClientConnection
+from sheepdog.daemon.repair.recovery.run import pace
+from sheepdog.daemon.repair.recovery.transfer import asking
 from sheepdog.model.ids import inode_oid, vid_of
 from sheepdog.model.inode import INODE_BYTES, InodeHeader
 from sheepdog.model.vdi_state import VdiState

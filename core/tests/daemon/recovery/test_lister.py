@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery.run.lister import Lister
+from sheepdog.daemon.repair.recovery.run.lister import Lister
 from sheepdog.daemon.state import SheepState
 from sheepdog.errors import TransportError
 from sheepdog.model.node import Node, NodeId

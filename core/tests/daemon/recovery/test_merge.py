@@ -6,8 +6,8 @@ from itertools import permutations
 import pytest
 
 from sheepdog.contracts.store_interfaces import LoggedWrite
-from sheepdog.daemon.recovery.transfer.merge import Replica, merge
-from sheepdog.daemon.storage.block_sums import BLOCK_BYTES, sum_of
+from sheepdog.daemon.data.storage.block_sums import BLOCK_BYTES, sum_of
+from sheepdog.daemon.repair.recovery.transfer.merge import Replica, merge
 
 
 def block(letter):

@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery.transfer import fingerprints
-from sheepdog.daemon.recovery.transfer.asking import Asker
-from sheepdog.daemon.recovery.transfer.fingerprints import Fingerprinter
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
+from sheepdog.daemon.repair.recovery.transfer import fingerprints
+from sheepdog.daemon.repair.recovery.transfer.asking import Asker
+from sheepdog.daemon.repair.recovery.transfer.fingerprints import Fingerprinter
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.wire.extensions import BLOCK_HASHES
 from sheepdog.wire.opcodes import Op
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -4,7 +4,7 @@ import cbor2
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery import peer_queries as queries
+from sheepdog.daemon.repair.recovery import peer_queries as queries
 from sheepdog.errors import InvalidParameters, ProtocolError
 from sheepdog.wire import bounded
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery.peer_queries import ChangesQuery
-from sheepdog.daemon.recovery.records.change_record import ChangeRecord
-from sheepdog.daemon.recovery.records.change_sources import ChangeSources
-from sheepdog.daemon.recovery.standby import Standby
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.repair.recovery.peer_queries import ChangesQuery
+from sheepdog.daemon.repair.recovery.records.change_record import ChangeRecord
+from sheepdog.daemon.repair.recovery.records.change_sources import ChangeSources
+from sheepdog.daemon.repair.recovery.standby import Standby
 from sheepdog.daemon.state import OK, SheepState
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import data_oid, inode_oid

@@ -12,10 +12,10 @@ import pytest
 
 from sheepdog.contracts.incoming import Gathered, Incoming
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.recovery import shared_state
-from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.recovery.run import fetch_loop
-from sheepdog.daemon.recovery.run import pace as recovery_pace
+from sheepdog.daemon.repair.recovery import shared_state
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
+from sheepdog.daemon.repair.recovery.run import fetch_loop
+from sheepdog.daemon.repair.recovery.run import pace as recovery_pace
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreFull
 from sheepdog.model.ids import attribute_oid, data_oid
 from sheepdog.model.vdi_state import VdiState

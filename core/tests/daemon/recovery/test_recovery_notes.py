@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import random
 
-from sheepdog.daemon.recovery.records import notes as recovery_notes
-from sheepdog.daemon.recovery.records.notes import FileNotes
+from sheepdog.daemon.repair.recovery.records import notes as recovery_notes
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
 from sheepdog.toolkit.state_files import read_state_file
 
 

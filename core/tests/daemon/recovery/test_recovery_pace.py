@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery.run import pace as recovery_pace
-from sheepdog.daemon.recovery.run.pace import AHEAD, PIECE_BYTES, PIECE_BYTES_MIN, PIECE_BYTES_URGENT, Pace
-from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.data.requests.stats import Stats
+from sheepdog.daemon.repair.recovery.run import pace as recovery_pace
+from sheepdog.daemon.repair.recovery.run.pace import AHEAD, PIECE_BYTES, PIECE_BYTES_MIN, PIECE_BYTES_URGENT, Pace
 from sheepdog.wire.extensions import SETTLE
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op

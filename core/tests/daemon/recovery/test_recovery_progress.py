@@ -6,7 +6,7 @@ import logging
 from types import SimpleNamespace
 
 from sheepdog.daemon.interfaces import RecoveryStatus
-from sheepdog.daemon.recovery.run.progress import ProgressReport
+from sheepdog.daemon.repair.recovery.run.progress import ProgressReport
 from sheepdog.plugins import Announcer
 
 

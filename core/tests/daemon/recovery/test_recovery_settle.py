@@ -9,12 +9,12 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.objects.striped_undo import ShardUndo
-from sheepdog.daemon.objects.undo_decisions import UndoState
-from sheepdog.daemon.objects.verdicts import Inspection, Verdict
-from sheepdog.daemon.recovery.records.notes import MARKS_MAX, FileNotes, Notes, Progress
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo
+from sheepdog.daemon.data.objects.undo_decisions import UndoState
+from sheepdog.daemon.data.objects.verdicts import Inspection, Verdict
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.repair.recovery.records.notes import MARKS_MAX, FileNotes, Notes, Progress
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, inode_oid, object_bytes
 from sheepdog.model.inode import map_offset

@@ -4,10 +4,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from sheepdog.daemon.objects.divergent import DivergentObjects
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.recovery.reference_checker import ReferenceChecker
-from sheepdog.daemon.recovery.shared_state import SharedState
+from sheepdog.daemon.data.objects.divergent import DivergentObjects
+from sheepdog.daemon.repair.recovery.records.notes import Notes
+from sheepdog.daemon.repair.recovery.reference_checker import ReferenceChecker
+from sheepdog.daemon.repair.recovery.shared_state import SharedState
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.model.inode import MAP_OFFSET

@@ -9,8 +9,8 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -11,10 +11,10 @@ import pytest
 from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects import striped_undo
-from sheepdog.daemon.recovery.transfer.resyncer import Resyncer
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.objects import striped_undo
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.repair.recovery.transfer.resyncer import Resyncer
 from sheepdog.errors import SheepdogError, StoreFull
 from sheepdog.testing.kits.transport import until
 from sheepdog.wire.results import Result

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery.standby import Standby
-from sheepdog.daemon.recovery.state import (
+from sheepdog.daemon.repair.recovery.standby import Standby
+from sheepdog.daemon.repair.recovery.state import (
     ABSENT,
     EMPTIED,
     LAST_ROUND,

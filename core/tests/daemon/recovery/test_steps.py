@@ -7,7 +7,7 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.recovery.decide.answers import LIVE, Answer
+from sheepdog.daemon.repair.recovery.decide.answers import LIVE, Answer
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.disk_classes import ClassMap
 from sheepdog.model.ids import vid_of

@@ -7,7 +7,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery.run import sweep
+from sheepdog.daemon.repair.recovery.run import sweep
 from sheepdog.errors import StoreFull
 from sheepdog.model.clusterinfo import ClusterFlag
 from sheepdog.model.ids import data_oid, inode_oid, ledger_oid, vmstate_oid

@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 from sheepdog.contracts.store import REPLICA, ShardKey
-from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.scrub.inspector import Inspector
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.repair.scrub.inspector import Inspector
 from sheepdog.errors import SheepdogError
 from sheepdog.model.inode import MAP_OFFSET
 from sheepdog.testing.kits.transport import until

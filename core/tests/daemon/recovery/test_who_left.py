@@ -9,7 +9,7 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.runtime.awaiting import result_of
+from sheepdog.daemon.data.runtime.awaiting import result_of
 from sheepdog.wire.peer_messages import ShardRead
 from sheepdog.wire.results import Result
 from sheepdog_redundancy_ec import sheepdog_redundancy

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from tests.support.simulation.cluster import simulate
 
-from sheepdog.daemon.requests.access import LEAST, STRANGER_REQUESTS_MAX, Gate
+from sheepdog.daemon.data.requests.access import LEAST, STRANGER_REQUESTS_MAX, Gate
 from sheepdog.model.identity import Identity, Role
 from sheepdog.wire import extensions as own
 from sheepdog.wire.codec import request_decoder

@@ -1,7 +1,7 @@
 """What is counted for each volume: by name, in bounded memory, and without a step back."""
 
-from sheepdog.daemon.requests import loads
-from sheepdog.daemon.requests.loads import IDLE_S, READ, VIDS_MAX, VOLUMES_MAX, WRITE, Loads
+from sheepdog.daemon.data.requests import loads
+from sheepdog.daemon.data.requests.loads import IDLE_S, READ, VIDS_MAX, VOLUMES_MAX, WRITE, Loads
 
 
 class Counted:

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, Mock
 import anyio
 import pytest
 
-from sheepdog.daemon.requests import peers
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
+from sheepdog.daemon.data.requests import peers
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
 from sheepdog.errors import TransportError
 from sheepdog.model.node import NodeId
 from sheepdog.model.ring import Ring

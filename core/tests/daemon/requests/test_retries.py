@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.daemon.requests.retries import MISSING_MAX, PATIENCE_S, RETRYABLE, Retries
+from sheepdog.daemon.data.requests.retries import MISSING_MAX, PATIENCE_S, RETRYABLE, Retries
 from sheepdog.errors import ClusterUnavailable, SessionLost, StoreBusy, TransportError
 from sheepdog.wire.results import Result
 

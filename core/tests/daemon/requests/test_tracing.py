@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepdog.daemon.requests import tracing
-from sheepdog.daemon.requests.tracing import ITEM, Tracers
+from sheepdog.daemon.data.requests import tracing
+from sheepdog.daemon.data.requests.tracing import ITEM, Tracers
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.results import Result

@@ -5,7 +5,7 @@ import threading
 import anyio
 import pytest
 
-from sheepdog.daemon.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
 from sheepdog.errors import SheepdogError
 from sheepdog.testing.kits.transport import ASYNCIO, TRIO, UVLOOP, until
 

@@ -18,8 +18,8 @@ from unittest.mock import Mock
 import anyio
 import pytest
 
-from sheepdog.daemon.runtime import loop_watch
-from sheepdog.daemon.runtime.loop_watch import HOLD_S, LASTING_S, STEP_S, Hold, LoopWatch, Sample, Warnings
+from sheepdog.daemon.data.runtime import loop_watch
+from sheepdog.daemon.data.runtime.loop_watch import HOLD_S, LASTING_S, STEP_S, Hold, LoopWatch, Sample, Warnings
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP
 
 
@@ -237,7 +237,7 @@ async def test_an_idle_loop_is_left_alone():
 @alone
 async def test_a_loop_that_hangs_is_named_meanwhile(monkeypatch):
     """Who hangs for ever would never be named otherwise."""
-    monkeypatch.setattr("sheepdog.daemon.runtime.loop_watch.LASTING_S", 0.3)
+    monkeypatch.setattr("sheepdog.daemon.data.runtime.loop_watch.LASTING_S", 0.3)
     assert LASTING_S > 1
     found = []
 
@@ -269,7 +269,7 @@ def test_warnings_do_not_repeat_themselves(caplog):
 @alone
 async def test_watching_stops_nobody(monkeypatch):
     """The process keeps running when threads start while garbage has finalizers that let other threads run."""
-    monkeypatch.setattr("sheepdog.daemon.runtime.loop_watch.STEP_S", 0.001)
+    monkeypatch.setattr("sheepdog.daemon.data.runtime.loop_watch.STEP_S", 0.001)
     current_frames, looks = sys._current_frames, []
 
     class Garbage:

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from sheepdog.daemon import sheep as sheep_module
-from sheepdog.daemon.requests.stats import Stats
+from sheepdog.daemon.data.requests.stats import Stats
 from sheepdog.daemon.sheep import Sheep
 from sheepdog.wire.header import Request
 from sheepdog.wire.opcodes import Op
@@ -20,7 +20,7 @@ glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="what freed
 
 MEASURE = """
 import resource
-from sheepdog.daemon.runtime.memory import give_back, keep_freed
+from sheepdog.daemon.data.runtime.memory import give_back, keep_freed
 
 def resident():
     with open("/proc/self/statm") as file:
@@ -102,7 +102,7 @@ def test_what_lives_as_long_as_the_process():
     program = """
 import gc
 import sheepdog.daemon.sheep
-from sheepdog.daemon.runtime.memory import keep_started
+from sheepdog.daemon.data.runtime.memory import keep_started
 
 keep_started()
 print(len(gc.get_objects()))
@@ -119,7 +119,7 @@ print(gc.collect())
 
 SURVIVORS = """
 import gc, weakref
-from sheepdog.daemon.runtime import memory
+from sheepdog.daemon.data.runtime import memory
 
 class Cycle:
     def __init__(self):

@@ -4,8 +4,8 @@ import anyio
 import trio
 from trio.testing import MockClock
 
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.pulse import BEAT_S, REST_S, Pulse
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.pulse import BEAT_S, REST_S, Pulse
 
 
 def a_pass(batcher):

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepdog.daemon.runtime import _ring
+from sheepdog.daemon.data.runtime import _ring
 
 ENTRIES = 8
 DATA = os.urandom(20_000)

@@ -15,14 +15,14 @@ from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.builtin.copies import CopiesFactory
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
 from sheepdog.daemon.config import ScrubConfig
-from sheepdog.daemon.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
-from sheepdog.daemon.scrub.damage import DamageWatch
-from sheepdog.daemon.scrub.inspector import Inspector
-from sheepdog.daemon.scrub.notes import ScrubNotes
-from sheepdog.daemon.scrub.repair import Repairs
-from sheepdog.daemon.scrub.scrub import Scrubber
+from sheepdog.daemon.data.objects.verdicts import Inspection, Outcome, Verdict, best_of, judge_shards
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.repair.scrub.damage import DamageWatch
+from sheepdog.daemon.repair.scrub.inspector import Inspector
+from sheepdog.daemon.repair.scrub.notes import ScrubNotes
+from sheepdog.daemon.repair.scrub.repair import Repairs
+from sheepdog.daemon.repair.scrub.scrub import Scrubber
 from sheepdog.errors import ShardCorrupt, SheepdogError, TransportError
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.kits.transport import until
@@ -571,7 +571,7 @@ async def test_repair_is_retried_after_the_recovery(scene, monkeypatch, recoveri
 @pytest.mark.anyio
 async def test_a_corrupt_stale_version_does_not_stop_recovery(scene, monkeypatch):
     """A node that returns compares its own version with the live one, and must fetch the object if it cannot."""
-    monkeypatch.setattr("sheepdog.daemon.recovery.transfer.missing.COMPARE_BYTES_MIN", 0)
+    monkeypatch.setattr("sheepdog.daemon.repair.recovery.transfer.missing.COMPARE_BYTES_MIN", 0)
     made, good = scene.world, content_of(6)
     oid = made.object_on(0, 1, 2, copies=3)
     await scene.plane(0).objects.create(oid, 0, good)

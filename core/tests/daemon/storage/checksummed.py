@@ -3,7 +3,7 @@
 from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid
 from sheepdog.toolkit.filestore.store import FileStore, Layout
 

@@ -13,9 +13,9 @@ from contextlib import ExitStack
 
 from sheepdog.contracts.incoming import Gathered
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, replay
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import JOURNAL, SMALL_WRITES, Left, file_paths, replay
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
 from sheepdog.errors import ObjectNotFound
 from sheepdog_store_plain import sheepdog_object_store as plain_store
 from sheepdog_store_tree import sheepdog_object_store as tree_store

@@ -2,9 +2,9 @@
 
 from tests.support.fakes.local_stores import local
 
-from sheepdog.daemon.compat.object_store.journaled import JournaledWrites
-from sheepdog.daemon.compat.object_store.replica_log import SmallWrites
-from sheepdog.daemon.storage.small_writes import UndoLog
+from sheepdog.daemon.data.storage.small_writes import UndoLog
+from sheepdog.daemon.edges.object_store.journaled import JournaledWrites
+from sheepdog.daemon.edges.object_store.replica_log import SmallWrites
 
 
 def with_small_writes(store, log):

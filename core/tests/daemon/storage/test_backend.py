@@ -9,12 +9,12 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.admin.info import Info
-from sheepdog.daemon.compat.object_store.adapter import adapted
+from sheepdog.daemon.control.admin.info import Info
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.storage.backend import LocalBackend
+from sheepdog.daemon.edges.object_store.adapter import adapted
 from sheepdog.daemon.identity import Identity
-from sheepdog.daemon.runtime.executor import ThreadExecutor
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.backend import LocalBackend
 from sheepdog.errors import StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.model.node import Node, NodeId, VnodeMode

@@ -10,9 +10,9 @@ from tests.support.fakes.local_stores import checksummed
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.compat.object_store.known_sums import OTHER_BYTES
-from sheepdog.daemon.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store.known_sums import OTHER_BYTES
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.kits.store import StoreKit, content, get, get_stale, put

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from sheepdog.daemon.storage import direct_appends
-from sheepdog.daemon.storage.direct_appends import DirectAppender
+from sheepdog.daemon.data.storage import direct_appends
+from sheepdog.daemon.data.storage.direct_appends import DirectAppender
 
 
 @pytest.mark.parametrize("trouble", [None, "refused", "short"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sheepdog.daemon.storage.disk_classes import class_of_disk, device_kind, record_class
+from sheepdog.daemon.data.storage.disk_classes import class_of_disk, device_kind, record_class
 
 
 @pytest.fixture

@@ -11,14 +11,14 @@ import pytest
 
 from sheepdog import plugins
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.disk_bay import DiskBay
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.storage import disk_survey
-from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_labels import Label, advance_label, create_label, mount_point, read_label
-from sheepdog.daemon.storage.disk_survey import DirectoryRefused, survey
-from sheepdog.daemon.storage.identity_files import forget_host_files
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage import disk_survey
+from sheepdog.daemon.data.storage.disk_identity import FileIdentity
+from sheepdog.daemon.data.storage.disk_labels import Label, advance_label, create_label, mount_point, read_label
+from sheepdog.daemon.data.storage.disk_survey import DirectoryRefused, survey
+from sheepdog.daemon.data.storage.identity_files import forget_host_files
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.repair.disks.bay import DiskBay
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.errors import ConfigError, StoreError
 from sheepdog.model.clusterinfo import DiskConfig
 from sheepdog.model.findings import Finding

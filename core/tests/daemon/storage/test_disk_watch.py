@@ -3,8 +3,8 @@
 import anyio
 import pytest
 
-from sheepdog.daemon.storage import disk_watch
-from sheepdog.daemon.storage.disk_labels import is_empty, some_files
+from sheepdog.daemon.data.storage import disk_watch
+from sheepdog.daemon.data.storage.disk_labels import is_empty, some_files
 
 pytestmark = pytest.mark.anyio
 LIMIT_S = 0.2

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage import drives
-from sheepdog.daemon.storage.drives import DRIVES_FILE, BlockDevices, KnownDrives
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage import drives
+from sheepdog.daemon.data.storage.drives import DRIVES_FILE, BlockDevices, KnownDrives
 from sheepdog.model.drives import Drive, Hardware, hardware_of
 from sheepdog.model.health_details import Detail
 

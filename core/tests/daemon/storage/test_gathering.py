@@ -3,10 +3,10 @@
 import anyio
 import pytest
 
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage import gathering
-from sheepdog.daemon.storage.gathering import WAIT_MAX_S, Gathering
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage import gathering
+from sheepdog.daemon.data.storage.gathering import WAIT_MAX_S, Gathering
 
 pytestmark = pytest.mark.anyio
 

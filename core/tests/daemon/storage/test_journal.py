@@ -9,8 +9,8 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import JournalFile, file_paths, replay
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import JournalFile, file_paths, replay
 from sheepdog.errors import ConfigError, StoreDeviceError, StoreFull
 from sheepdog.testing.kits.store import StoreKit
 from sheepdog.testing.kits.store_tools import KEY, OTHER, get, put

@@ -13,9 +13,9 @@ from tests.support.vectors import store_facts, store_files
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import SMALL_WRITES, JournalFile, Left, file_paths, replay
-from sheepdog.daemon.storage.opening import start_journal
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import SMALL_WRITES, JournalFile, Left, file_paths, replay
+from sheepdog.daemon.data.storage.journal_start import start_journal
 from sheepdog.errors import ConfigError
 from sheepdog.model.journal_entry import JournalEntry, JournalKind, scan
 from sheepdog.testing.kits.store_tools import KEY, get, put

@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import SMALL_WRITES, read_entries
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import SMALL_WRITES, read_entries
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record, UndoMemory
 
 PRIMARY = 7 << 32
 OLD, NEW = ((0, b"o" * 4096),), ((0, b"n" * 4096),)

@@ -9,8 +9,8 @@ import pytest
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import JournalConfig, SheepConfig
-from sheepdog.daemon.storage import opening
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.edges import opening
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.kits.cluster import kit_node

@@ -11,8 +11,8 @@ from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
 from sheepdog.daemon.config import SheepConfig
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import (
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import (
     JOURNAL,
     SMALL_WRITES,
     JournalFile,
@@ -22,10 +22,10 @@ from sheepdog.daemon.storage.journal_files import (
     read_entries,
     replay,
 )
-from sheepdog.daemon.storage.log_ends import LogEnds
-from sheepdog.daemon.storage.opening import start_journal
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record, UndoMemory
+from sheepdog.daemon.data.storage.journal_start import start_journal
+from sheepdog.daemon.data.storage.log_ends import LogEnds
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record, UndoMemory
 from sheepdog.errors import StoreDeviceError, StoreFull
 from sheepdog.model.ids import data_oid
 from sheepdog.model.journal_entry import JournalKind

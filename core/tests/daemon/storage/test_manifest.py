@@ -12,16 +12,16 @@ from tests.support.fakes.bad_sectors import BadSectors
 from sheepdog import plugins
 from sheepdog.contracts.store import ShardKey
 from sheepdog.daemon.config import JournalConfig, SheepConfig
+from sheepdog.daemon.data.storage.disk_identity import FileIdentity
+from sheepdog.daemon.data.storage.disk_survey import survey
+from sheepdog.daemon.data.storage.identity_files import pack_identity
+from sheepdog.daemon.data.storage.journal_files import JournalFile
+from sheepdog.daemon.data.storage.manifest import check_history
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.edges import opening
 from sheepdog.daemon.identity import CRASHED, SHUT_DOWN
-from sheepdog.daemon.lost_writes import check_lost_writes
-from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.storage import opening
-from sheepdog.daemon.storage.disk_identity import FileIdentity
-from sheepdog.daemon.storage.disk_survey import survey
-from sheepdog.daemon.storage.identity_files import pack_identity
-from sheepdog.daemon.storage.journal_files import JournalFile
-from sheepdog.daemon.storage.manifest import check_history
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.repair.disks.lost_writes import check_lost_writes
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
 from sheepdog.model.epochs import EpochRecord

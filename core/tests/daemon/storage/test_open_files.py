@@ -12,7 +12,7 @@ import pytest
 from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.errors import ObjectNotFound, ShardCorrupt, StoreDeviceError, StoreError
 from sheepdog.testing.kits.store_tools import get, put
 from sheepdog.toolkit.filestore import open_files as filestore_open

@@ -17,8 +17,8 @@ import anyio
 import pytest
 
 from sheepdog.builtin.tcp import sheepdog_transport
-from sheepdog.daemon.runtime.awaiting import result_of
-from sheepdog.daemon.storage import small_writes
+from sheepdog.daemon.data.runtime.awaiting import result_of
+from sheepdog.daemon.data.storage import small_writes
 from sheepdog.errors import SheepdogError
 from sheepdog.model.ids import data_oid, vid_of
 from sheepdog.model.vdi_state import VdiState

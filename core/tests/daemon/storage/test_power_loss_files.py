@@ -16,10 +16,10 @@ from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.builtin.tcp import sheepdog_transport
 from sheepdog.contracts.store import StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import replay
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import replay
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog_redundancy_ec import sheepdog_redundancy
 from sheepdog_store_plain import sheepdog_object_store as plain

@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.runtime import ring
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.runtime.executor import ThreadExecutor
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
+from sheepdog.daemon.data.runtime import ring
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.runtime.executor import ThreadExecutor
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.testing.kits.store_tools import put
 from sheepdog.testing.kits.transport import ASYNCIO, UVLOOP
 from sheepdog.toolkit.filestore.disk import file_name

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
-from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
-from sheepdog.daemon.storage.undo_memory import UndoMemory
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo, put_back
+from sheepdog.daemon.data.storage.journal_files import JOURNAL, SMALL_WRITES, left_journal
+from sheepdog.daemon.data.storage.undo_memory import UndoMemory
 from sheepdog.errors import StoreFull
 from sheepdog_store_packs import sheepdog_object_store as packs
 from sheepdog_store_plain import sheepdog_object_store as plain

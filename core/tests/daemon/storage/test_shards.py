@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.local_store import FLUSH_THREADS
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.storage.small_writes import COPY_BYTES_MAX, SmallWriteLog
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.object_store.adapter import FLUSH_THREADS
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.model.ids import inode_oid
 from sheepdog.testing.kits.store_tools import put
 from sheepdog.wire.results import Result

@@ -10,8 +10,8 @@ from dataclasses import replace
 
 import pytest
 
-from sheepdog.daemon.storage import storedir
-from sheepdog.daemon.storage.storedir import (
+from sheepdog.daemon.data.storage import storedir
+from sheepdog.daemon.data.storage.storedir import (
     StoreDirectory,
     check_config,
     check_vnodes,
@@ -19,7 +19,7 @@ from sheepdog.daemon.storage.storedir import (
     parse_path,
     same_device,
 )
-from sheepdog.daemon.storage.storedir import usable_disks as usable
+from sheepdog.daemon.data.storage.storedir import usable_disks as usable
 from sheepdog.errors import ConfigError
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig, mode_flag
 from sheepdog.model.epochs import EpochRecord
@@ -151,7 +151,7 @@ def test_base_directory_is_no_disk(tmp_path):
 
 HOLDER = """
 import sys
-from sheepdog.daemon.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
 StoreDirectory(sys.argv[1]).lock()
 print("locked", flush=True)
 sys.stdin.read()

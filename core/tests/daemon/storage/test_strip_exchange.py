@@ -16,17 +16,17 @@ import pytest
 from tests.support.fakes.local_stores import checksummed
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.objects.striped_undo import ShardUndo, put_back
-from sheepdog.daemon.recovery.records.notes import Notes
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage.journal import Journal
-from sheepdog.daemon.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.small_writes import SmallWriteLog
-from sheepdog.daemon.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.data.objects.striped_undo import ShardUndo, put_back
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage.journal import Journal
+from sheepdog.daemon.data.storage.journal_files import JOURNAL, SMALL_WRITES, Left, left_journal, replay
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.storage.small_writes import SmallWriteLog
+from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.repair.recovery.records.notes import Notes
 from sheepdog.errors import ObjectNotFound, StoreBusy, StoreFull
 from sheepdog.model.node import NodeId
 from sheepdog.toolkit.filestore import io

@@ -1,7 +1,7 @@
 """The undo state that a replay restores from the entries of two journal files."""
 
 from sheepdog.contracts.store import ShardKey
-from sheepdog.daemon.storage.undo_memory import Record, UndoMemory, pack_known
+from sheepdog.daemon.data.storage.undo_memory import Record, UndoMemory, pack_known
 from sheepdog.model.journal_entry import JournalEntry, JournalKind
 
 KEY, PRIMARY = ShardKey(7, 1), 5 << 32

@@ -6,10 +6,10 @@ import os
 import pytest
 
 from sheepdog.contracts.store import ShardKey, StoreOptions
-from sheepdog.daemon.storage.disk_checks import drop_cache
-from sheepdog.daemon.storage.disk_labels import is_empty, some_files
-from sheepdog.daemon.storage.manifest import present_files
-from sheepdog.daemon.storage.storedir import is_base
+from sheepdog.daemon.data.storage.disk_checks import drop_cache
+from sheepdog.daemon.data.storage.disk_labels import is_empty, some_files
+from sheepdog.daemon.data.storage.manifest import present_files
+from sheepdog.daemon.data.storage.storedir import is_base
 from sheepdog.errors import StoreDeviceError
 from sheepdog.testing.kits.store import get_stale, put
 from sheepdog.toolkit.filestore.disk import file_name, has_packs

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from sheepdog.daemon.storage.upkeep import UPKEEP_S, Upkeep
+from sheepdog.daemon.data.storage.upkeep import UPKEEP_S, Upkeep
 from sheepdog.errors import StoreDamaged, StoreDeviceError, StoreFull
 from sheepdog.wire.results import Result
 

@@ -4,14 +4,14 @@ import pytest
 from tests.support.fakes.store import MemoryMedium, MemoryStore
 
 from sheepdog.contracts.store import REPLICA, ShardKey, StoreOptions
-from sheepdog.daemon.compat.object_store.adapter import adapted
-from sheepdog.daemon.recovery.records.notes import INTENTS_FILE, FileNotes, Notes
-from sheepdog.daemon.runtime.batcher import Batcher
-from sheepdog.daemon.runtime.clock import SystemClock
-from sheepdog.daemon.storage import write_cache
-from sheepdog.daemon.storage.shard_queues import ShardObservers
-from sheepdog.daemon.storage.shards import Shards
-from sheepdog.daemon.storage.write_cache import DIRTY_S, IDLE_S, WriteCache
+from sheepdog.daemon.data.runtime.batcher import Batcher
+from sheepdog.daemon.data.runtime.clock import SystemClock
+from sheepdog.daemon.data.storage import write_cache
+from sheepdog.daemon.data.storage.shard_queues import ShardObservers
+from sheepdog.daemon.data.storage.shards import Shards
+from sheepdog.daemon.data.storage.write_cache import DIRTY_S, IDLE_S, WriteCache
+from sheepdog.daemon.edges.object_store.adapter import adapted
+from sheepdog.daemon.repair.recovery.records.notes import INTENTS_FILE, FileNotes, Notes
 from sheepdog.errors import StoreBusy, StoreError
 
 ONE, TWO = ShardKey(1, REPLICA), ShardKey(2, REPLICA)

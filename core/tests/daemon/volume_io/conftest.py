@@ -10,8 +10,8 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from sheepdog.daemon.catalog.interface import ListedVdi
-from sheepdog.daemon.volume_io.open_volumes import GatewayVolumes
+from sheepdog.daemon.control.catalog.interface import ListedVdi
+from sheepdog.daemon.data.volume_io.open_volumes import GatewayVolumes
 from sheepdog.errors import TagNotFound, VdiLocked, VdiNotFound
 from sheepdog.model.ids import index_of, inode_oid, is_data, is_inode, vid_of
 from sheepdog.model.inode import MAP_OFFSET, SHORT_INODE_BYTES, InodeHeader, allocated, map_offset, map_view

@@ -10,10 +10,10 @@ import pytest
 from tests.support.kits.volumes import VolumesKit
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.catalog.volume_keys import VolumeKeys
-from sheepdog.daemon.volume_io import encryption, object_requests
-from sheepdog.daemon.volume_io.encryption import DecryptedVolumes
-from sheepdog.daemon.volume_io.open_volumes import OpenVolume
+from sheepdog.daemon.control.catalog.volume_keys import VolumeKeys
+from sheepdog.daemon.data.volume_io import encryption, object_requests
+from sheepdog.daemon.data.volume_io.encryption import DecryptedVolumes
+from sheepdog.daemon.data.volume_io.open_volumes import OpenVolume
 from sheepdog.encryption.luks import Header
 from sheepdog.encryption.mark import COPY_BYTES, HEADER_BYTES_MIN
 from sheepdog.encryption.passphrases import Passphrases

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.requests.retries import MISSING_MAX
-from sheepdog.daemon.volume_io import object_requests
+from sheepdog.daemon.data.requests.retries import MISSING_MAX
+from sheepdog.daemon.data.volume_io import object_requests
 from sheepdog.errors import ObjectNotFound, SheepdogError, StoreError, StoreFull, VdiLocked, VdiNotFound
 from sheepdog.model.ids import data_oid, inode_oid
 from sheepdog.wire.results import Result
@@ -451,7 +451,7 @@ async def test_nobody_waits_for_a_lock_after_the_end(make_cluster):
 
 async def test_lock_that_never_comes_is_an_error(make_cluster, monkeypatch):
     """A second guest on the same disk cannot write: it gets the reason, and the first one's lock stays."""
-    monkeypatch.setattr("sheepdog.daemon.volume_io.open_volumes.LOCK_PATIENCE_S", 0.2)
+    monkeypatch.setattr("sheepdog.daemon.data.volume_io.open_volumes.LOCK_PATIENCE_S", 0.2)
     cluster, volumes = make_cluster(locks=True)
     vid = cluster.create_vdi("disk", 8 * MiB)
     cluster.locked.add(vid)

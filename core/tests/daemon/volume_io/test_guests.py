@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from sheepdog.daemon.requests.retries import PATIENCE_S
+from sheepdog.daemon.data.requests.retries import PATIENCE_S
+from sheepdog.daemon.data.volume_io import guests, hypervolumes
+from sheepdog.daemon.data.volume_io.guests import GuestVolumes, Waits
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.volume_io import guests, hypervolumes
-from sheepdog.daemon.volume_io.guests import GuestVolumes, Waits
 from sheepdog.errors import SessionLost, StoreError, StoreFull, TransportError, VdiNotFound
 from sheepdog.model.absentees import Absentee, absentees_text, waiting_findings
 from sheepdog.model.clusterinfo import ClusterFlag, ClusterStatus

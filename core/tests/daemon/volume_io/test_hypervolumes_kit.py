@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.kits.hypervolumes import HypervolumesCase, HypervolumesKit
 
-from sheepdog.daemon.volume_io.hypervolumes import GatewayHypervolumes
+from sheepdog.daemon.data.volume_io.hypervolumes import GatewayHypervolumes
 from sheepdog.errors import VdiExists, VdiNotFound
 from sheepdog.model.limits import HYPERVOLUME_BYTES_MAX
 from sheepdog.testing.fakes.hypervolumes import MemoryHypervolumes

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from sheepdog.contracts.services import completed
-from sheepdog.daemon.volume_io import large_writes
+from sheepdog.daemon.data.volume_io import large_writes
 from sheepdog.errors import TransportError
 from sheepdog.wire.results import Result
 

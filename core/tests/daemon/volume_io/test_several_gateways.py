@@ -256,7 +256,7 @@ async def test_a_gateway_that_was_away(make_gateways):
 async def test_random_requests_have_an_order(make_gateways, seed, monkeypatch):
     """Whatever clients of three gateways write, free, and read at once, with snapshots and reopenings in between: each
     read is explained by some order of the writes."""
-    monkeypatch.setattr("sheepdog.daemon.volume_io.device_lease.HOLD_S", 0.001)
+    monkeypatch.setattr("sheepdog.daemon.data.volume_io.device_lease.HOLD_S", 0.001)
     chance = random.Random(seed)
     cluster, gateways = make_gateways(3, seed, shift=16)
     guest = Guest(atomic_bytes=BLOCK)

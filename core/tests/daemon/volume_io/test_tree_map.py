@@ -6,8 +6,8 @@ from collections import defaultdict
 
 import pytest
 
-from sheepdog.daemon.volume_io import tree_map
-from sheepdog.daemon.volume_io.tree_map import TreeMap
+from sheepdog.daemon.data.volume_io import tree_map
+from sheepdog.daemon.data.volume_io.tree_map import TreeMap
 from sheepdog.model import btree
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import BTREE_COUNTER_OFFSET, MAP_OFFSET, InodeHeader

@@ -149,14 +149,14 @@ class Directory:
         """Fills the gaps in the probe sequence up to this record, in case records that it skipped were not written."""
         while slot != slot_of(name):
             slot = (slot - 1) % SLOTS
-            await self._mend(slot, map_)
+            await self._bridge_if_idle(slot, map_)
 
     async def drop_unwritten(self, search: Search, map_: HeldMap) -> None:
         """Ends the removal of a name without a record: its block may be in the map, although it does not exist."""
         if map_.has(search.end):
-            await self._mend(search.end, map_)
+            await self._bridge_if_idle(search.end, map_)
 
-    async def _mend(self, slot: int, map_: HeldMap) -> None:
+    async def _bridge_if_idle(self, slot: int, map_: HeldMap) -> None:
         if slot not in self._reserved and slot not in self._pinned:
             try:
                 await self.bridge(slot, map_)

@@ -263,7 +263,7 @@ class Mirror:
                 pair.claim.step(pair.claim.note, then="size", size=state.size_bytes)
         except RequestError as error:
             # If the claim was lost, report that instead of the write error that the copy's new vid has caused.
-            lost = pair.note is not None and Claim.look(self._target.call, pair.claim.name).note != pair.claim.note
+            lost = pair.note is not None and Claim.read(self._target.call, pair.claim.name).note != pair.claim.note
             self._fail(pair.name, Superseded([pair.claim.name]) if lost else error)
 
     def _fail(self, name: str, error: RequestError) -> None:

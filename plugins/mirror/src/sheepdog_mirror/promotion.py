@@ -90,7 +90,7 @@ def promote_all(cluster: VolumeStates, names: Sequence[str]) -> dict[str, Copy |
         try:
             if name in unread:
                 raise _out_of_reach(name)
-            claim = Claim.look(cluster.call, encode_name(name))
+            claim = Claim.read(cluster.call, encode_name(name))
             note = unpack_note(claim.note)
             if name not in closed or note is None or claim.note != notes.get(name):
                 raise orders.Superseded([claim.name])

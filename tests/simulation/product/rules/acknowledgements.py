@@ -3,12 +3,12 @@
 import struct
 from collections import defaultdict
 
-from sheepdog.daemon.objects.flushes import Flushes
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.objects.references import is_map_write
-from sheepdog.daemon.recovery.records import notes
-from sheepdog.daemon.recovery.records.groups import bitmaps_of
-from sheepdog.daemon.recovery.recovery import Recovery
+from sheepdog.daemon.data.objects.flushes import Flushes
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.objects.references import is_map_write
+from sheepdog.daemon.repair.recovery.records import notes
+from sheepdog.daemon.repair.recovery.records.groups import bitmaps_of
+from sheepdog.daemon.repair.recovery.recovery import Recovery
 from sheepdog.daemon.state import SheepState
 from sheepdog.model.epochs import epoch_file_name
 from sheepdog.model.ids import is_data, is_inode, vid_of

@@ -1,9 +1,9 @@
-"""Checks the decision on an interrupted erasure-coded change (``daemon/objects/striped_undo.py``).
+"""Checks the decision on an interrupted erasure-coded change (``daemon/data/objects/striped_undo.py``).
 
 A resync computes the parity from a torn shard, so only the loss of a host at the right moment would show a wrong one.
 """
 
-from sheepdog.daemon.objects.undo_decisions import Resolve
+from sheepdog.daemon.data.objects.undo_decisions import Resolve
 
 from ..system.kernel import kernel
 from . import hooks

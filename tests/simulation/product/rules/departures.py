@@ -1,8 +1,8 @@
 """Checks that nothing takes effect from a replaced connection or a client that has left (``requests/fencing.py``)."""
 
-from sheepdog.daemon.objects.gateway import Gateway
-from sheepdog.daemon.requests.fencing import Fences
-from sheepdog.daemon.volume_io.open_volumes import OpenVolume
+from sheepdog.daemon.data.objects.gateway import Gateway
+from sheepdog.daemon.data.requests.fencing import Fences
+from sheepdog.daemon.data.volume_io.open_volumes import OpenVolume
 
 from ..system.kernel import kernel
 from . import hooks

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
-from sheepdog.daemon.objects.gateway import Gateway
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.data.objects.gateway import Gateway
 from sheepdog.daemon.vdi_table import VdiTable
 from sheepdog.model.ids import is_inode, vid_of
 from sheepdog.model.inode import REF_BYTES, REFS_OFFSET

@@ -1,9 +1,9 @@
 """Checks that the files beside the packs are durable before a node relies on them."""
 
-from sheepdog.daemon.recovery.records.notes import FileNotes
-from sheepdog.daemon.storage.manifest import RECOVERY_STATE
-from sheepdog.daemon.storage.storedir import StoreDirectory
-from sheepdog.daemon.storage.write_log import CodedLog
+from sheepdog.daemon.data.storage.manifest import RECOVERY_STATE
+from sheepdog.daemon.data.storage.storedir import StoreDirectory
+from sheepdog.daemon.data.storage.write_log import CodedLog
+from sheepdog.daemon.repair.recovery.records.notes import FileNotes
 from sheepdog.model.epochs import epoch_file_name
 from sheepdog.toolkit.state_files import PARSERS
 from sheepdog_store_packs.layout import LIVE

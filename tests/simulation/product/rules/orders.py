@@ -1,12 +1,12 @@
-"""Checks that one node orders an object at a time (``daemon/objects/leases.py``).
+"""Checks that one node orders an object at a time (``daemon/data/objects/leases.py``).
 
 Within an epoch, a node *claims* an object while it has a change of it on the way to the replicas, and while it believes
 that it has a lease for it. No two nodes may claim the same object.
 """
 
-from sheepdog.daemon.objects.direct_creations import DirectCreations
-from sheepdog.daemon.objects.fanout import FanOut
-from sheepdog.daemon.objects.volume_leases import HeldVolumes
+from sheepdog.daemon.data.objects.direct_creations import DirectCreations
+from sheepdog.daemon.data.objects.fanout import FanOut
+from sheepdog.daemon.data.objects.volume_leases import HeldVolumes
 from sheepdog.model.ids import VID_SHIFT
 
 from ..system.kernel import kernel

@@ -1,8 +1,8 @@
 """Checks that recovery serves no outdated replica, keeps the acknowledged changes, and ends only when it is done."""
 
-from sheepdog.daemon.admin.admin import Admin
+from sheepdog.daemon.control.admin.admin import Admin
+from sheepdog.daemon.data.storage.shards import Shards
 from sheepdog.daemon.state import SheepState
-from sheepdog.daemon.storage.shards import Shards
 from sheepdog.model.ids import vid_of
 from sheepdog_store_packs.disk import PackDisk
 from sheepdog_store_packs.layout import LIVE

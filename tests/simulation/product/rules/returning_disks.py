@@ -3,7 +3,7 @@
 The store keeps the newer of two live versions, so an old one would serve only in rare cases.
 """
 
-from sheepdog.daemon.storage.opening import LocalStores
+from sheepdog.daemon.edges.opening import LocalStores
 from sheepdog_store_packs.layout import LIVE
 
 from ..system.kernel import kernel

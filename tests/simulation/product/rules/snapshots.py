@@ -1,7 +1,7 @@
 """Checks that a snapshot has no write in flight when its child is made, and gets none afterwards."""
 
-from sheepdog.daemon.catalog.vdi_child import ChildMaker
-from sheepdog.daemon.requests.client import LOCK_STANDS
+from sheepdog.daemon.control.catalog.vdi_child import ChildMaker
+from sheepdog.daemon.data.requests.client import LOCK_STANDS
 from sheepdog.model.ids import is_data, vid_of
 
 from ..system.kernel import kernel

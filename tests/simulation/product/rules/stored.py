@@ -13,7 +13,7 @@ from functools import cache
 from xxhash import xxh3_64_intdigest
 
 from sheepdog.api import ShardKey
-from sheepdog.daemon.storage.undo_memory import CodedChange
+from sheepdog.daemon.data.storage.undo_memory import CodedChange
 from sheepdog.errors import ProtocolError
 from sheepdog.model.journal_entry import UNIT_BYTES, JournalEntry, JournalKind, entry_bytes
 from sheepdog_store_packs import log_format, records, salvage

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 from sheepdog.api import REPLICA, ShardKey
-from sheepdog.daemon.disk_bay import DiskBay
-from sheepdog.daemon.recovery.transfer import bad_blocks
+from sheepdog.daemon.repair.disks.bay import DiskBay
+from sheepdog.daemon.repair.recovery.transfer import bad_blocks
 from sheepdog.daemon.sheep import Sheep
 from sheepdog.daemon.state import OK
 from sheepdog.model.ids import index_of, inode_oid, is_inode, vid_of

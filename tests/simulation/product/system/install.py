@@ -25,7 +25,7 @@ import anyio.to_thread
 import pysyncobj.node
 import pysyncobj.transport
 
-from sheepdog.daemon.runtime import _ring
+from sheepdog.daemon.data.runtime import _ring
 from sheepdog.toolkit import directories, linux
 from sheepdog.toolkit.filestore import open_files
 

@@ -230,7 +230,7 @@ def unmount(paths: Sequence[str], node: str) -> dict[str, str]:
     """
     done = {}
     for path in filter(devices.is_set_up, paths):
-        from sheepdog.daemon.storage.disk_users import node_using
+        from sheepdog.daemon.data.storage.disk_users import node_using
 
         if os.geteuid() != 0:
             complain(f"{path} stays mounted and in fstab. To release it, run as root: dog node md unplug {path}")

@@ -9,7 +9,7 @@ import os
 import sys
 import time
 
-from sheepdog.daemon.storage.disk_classes import KINDS
+from sheepdog.daemon.data.storage.disk_classes import KINDS
 from sheepdog.errors import ConfigError
 from sheepdog.model.capacity import FULL
 from sheepdog.model.drives import hardware_of

@@ -53,7 +53,7 @@ def convert_store(
 
     The path is the one given to ``sheep``: BASE or BASE,DISK,...
     """
-    from sheepdog.daemon.storage.storedir import StoreDirectory, is_base, parse_path
+    from sheepdog.daemon.data.storage.storedir import StoreDirectory, is_base, parse_path
 
     if target not in STORES:
         fail(f"please specify the store to convert to: {' or '.join(STORES)}", EXIT_USAGE)

@@ -160,7 +160,7 @@ def _claim(session: Session, like: InodeHeader, target: str, disk_class: str | N
         try:
             claim.create(note, *how, disk_class=disk_class)
         except Superseded:
-            claim = Claim.look(session.call, claim.name)
+            claim = Claim.read(session.call, claim.name)
             if claim.why != note.partition(DETAILS)[0]:
                 raise
             if claim.vid:

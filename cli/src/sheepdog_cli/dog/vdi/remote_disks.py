@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from sheepdog.client import volume
 from sheepdog.client.plain import PlainDisk
-from sheepdog.client.remote_volumes import ClusterVolumes, whoever
+from sheepdog.client.remote_volumes import ClusterVolumes, user_at
 from sheepdog.contracts.outside import RemoteVolume
 from sheepdog_cli.dog.passphrases import header_of, unlocked
 from sheepdog_cli.dog.session import Session
@@ -31,7 +31,7 @@ def volumes_of(session: Session, command: str) -> ClusterVolumes:
     :param command: the name that other clients see as the user of an open volume.
     :raises SheepdogError: the sheep cannot open volumes for other processes.
     """
-    volumes = ClusterVolumes(session.address, user=whoever(command), connect=session.connect)
+    volumes = ClusterVolumes(session.address, user=user_at(command), connect=session.connect)
     volumes.check()
     return volumes
 

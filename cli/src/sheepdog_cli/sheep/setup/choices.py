@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from sheepdog.client.connection import DEFAULT_PORT, format_address
-from sheepdog.daemon.storage.disk_classes import DEVICES, class_of_disk, device_kind
+from sheepdog.daemon.data.storage.disk_classes import DEVICES, class_of_disk, device_kind
 from sheepdog.errors import ConfigError, InvalidParameters
 from sheepdog.model.disk_classes import ANY
 from sheepdog_cli.devices import Device, is_device

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import permutations
 
-from sheepdog.daemon.storage.disk_labels import some_files
-from sheepdog.daemon.storage.storedir import OWN_DIRECTORIES, contains
+from sheepdog.daemon.data.storage.disk_labels import some_files
+from sheepdog.daemon.data.storage.storedir import OWN_DIRECTORIES, contains
 from sheepdog.errors import ConfigError
 from sheepdog.model.inert import inert
 from sheepdog.toolkit.directories import (

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sheepdog.client.connection import format_address
-from sheepdog.daemon.storage.identity_files import forget_host_files
+from sheepdog.daemon.data.storage.identity_files import forget_host_files
 from sheepdog.errors import ConfigError
 from sheepdog.model.store_health import VOLATILE, filesystem_warning
 from sheepdog.toolkit import textfiles

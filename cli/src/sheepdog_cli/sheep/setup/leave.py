@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from sheepdog.client.connection import format_address
-from sheepdog.daemon.storage.disk_users import node_using
-from sheepdog.daemon.storage.identity_files import DiskRecord, forget_host_files, read_identity
-from sheepdog.daemon.storage.storedir import contains
+from sheepdog.daemon.data.storage.disk_users import node_using
+from sheepdog.daemon.data.storage.identity_files import DiskRecord, forget_host_files, read_identity
+from sheepdog.daemon.data.storage.storedir import contains
 from sheepdog.errors import ConfigError
 from sheepdog.toolkit.directories import may_exist, names_in
 from sheepdog_cli import devices

@@ -22,8 +22,8 @@ from functools import partial
 from typing import Any
 
 from sheepdog.client.connection import format_address
-from sheepdog.daemon.admin.hosts import former_addresses
-from sheepdog.daemon.admin.hosts.former_addresses import read_former_addresses
+from sheepdog.daemon.control.admin.hosts import former_addresses
+from sheepdog.daemon.control.admin.hosts.former_addresses import read_former_addresses
 from sheepdog.errors import ConfigError, SheepdogError
 from sheepdog.model.hosts import NodeState, host_of
 from sheepdog.model.node import default_zone, parse_address

@@ -20,8 +20,8 @@ from sheepdog.contracts.store_interfaces import (
     OrderedCommits,
     SelfChecking,
 )
-from sheepdog.daemon.compat.object_store.checksum_files import ChecksumFiles
-from sheepdog.daemon.compat.object_store.checksums import Checksums
+from sheepdog.daemon.edges.object_store.checksum_files import ChecksumFiles
+from sheepdog.daemon.edges.object_store.checksums import Checksums
 from sheepdog.errors import ShardCorrupt
 from sheepdog.model.ids import data_oid
 from sheepdog.testing.kits.store_sharing_checks import NEXT, SIZE_BYTES

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 
 from sheepdog.api import FrontEnd, OutsideContext, SheepdogError
-from sheepdog.client.remote_volumes import ClusterVolumes, whoever
+from sheepdog.client.remote_volumes import ClusterVolumes, user_at
 from sheepdog_cli.api import certificate_path, opener
 from sheepdog_frontend_fuse import sheepdog_frontend
 from sheepdog_frontend_fuse.commands.mounts import KIND, mounted_at, real_place, state, unmount
@@ -40,7 +40,7 @@ def mount(directory: str, address: str, options: str, *, foreground: bool, certi
     _make_way(place, directory)
     try:
         front_end = sheepdog_frontend(options)
-        volumes = ClusterVolumes(address, user=whoever(place), connect=opener(certificate))
+        volumes = ClusterVolumes(address, user=user_at(place), connect=opener(certificate))
         volumes.check()
     except SheepdogError as error:
         raise CannotMount(str(error)) from error
