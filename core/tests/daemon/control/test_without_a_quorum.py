@@ -2,6 +2,7 @@
 
 import pytest
 
+from sheepdog.errors import ClusterUnavailable
 from sheepdog.model.limits import VDI_BITMAP_BYTES
 from sheepdog.wire.opcodes import Op
 from sheepdog.wire.payloads import ClusterRequest
@@ -43,3 +44,19 @@ async def test_doubt():
 
         assert before == await results() == (Result.SUCCESS, Result.SUCCESS)
         assert doubtful == (Result.WAIT_FOR_JOIN, Result.WAIT_FOR_JOIN)
+
+
+async def test_no_volume_is_missing_while_the_cluster_waits():
+    """After an outage a witness has no volume table. S3 would answer 404, and a mount would hide the volume."""
+    async with machines() as world:
+        sheep = [*await world.start_all(0, 1), *await world.start_all(2, gateway=True)]
+        await sheep[0].format(copies=2)
+        await sheep[0].new_vdi(b"disk")
+        await world.kill(*sheep)
+        control = world.start(2, gateway=True).control
+        await world.until(lambda: control.membership.admitted, "the join")
+
+        with pytest.raises(ClusterUnavailable, match="waiting for members"):
+            await control.volumes.lookup(b"disk", b"", 0)
+        with pytest.raises(ClusterUnavailable, match="waiting for members"):
+            await control.volumes.list_vdis()

@@ -60,6 +60,7 @@ class VolumeControl:
 
     async def list_vdis(self) -> Sequence[ListedVdi]:
         """Every volume and snapshot that is not deleted, ordered by vid. One whose inode cannot be read is left out."""
+        self._vdis.refuse_without_table()
         vdis = self._state.vdis
         vids = list(vdis.existing())
         known = await self._headers.read([vid for vid in vids if vid not in vdis.half_done])

@@ -21,8 +21,8 @@ from sheepdog.daemon.control.cluster.absentees import Absentees
 from sheepdog.daemon.control.cluster.sequencer import ClusterLock, Sequencer
 from sheepdog.daemon.control.metadata.settings import Settings
 from sheepdog.daemon.interfaces import Objects
-from sheepdog.daemon.state import SheepState
-from sheepdog.errors import SheepdogError, VdiExists, VdiLocked
+from sheepdog.daemon.state import OK, SheepState
+from sheepdog.errors import ClusterUnavailable, SheepdogError, VdiExists, VdiLocked
 from sheepdog.model.ids import inode_oid
 from sheepdog.model.inode import InodeHeader
 from sheepdog.model.settings import DETAILS, INCOMPLETE, RENAMING
@@ -131,6 +131,8 @@ class Lookups:
         while True:
             try:
                 result = await self._lookup(name, tag, snap_id, without)
+                if result.outcome is not LookupOutcome.FOUND:
+                    self.refuse_without_table()
                 found = self.state.vdis.get(result.vid)
                 if tag or snap_id or without or found is None or not await self._is_lost_unfinished(name, result):
                     return result
@@ -178,6 +180,14 @@ class Lookups:
                 logger.debug("repeating the lookup of %r under the cluster-wide lock: %r", name, error)
         async with self.sequencer.exclusive() as lock:
             return (await self.lookup(lock, name, tag, snap_id)).found()
+
+    def refuse_without_table(self) -> None:
+        """While a cluster waits for its members, the volume table may be empty. What it lacks may exist then.
+
+        :raises ClusterUnavailable: that is so.
+        """
+        if self.state.ctime and self.state.status is not OK:
+            raise ClusterUnavailable("the cluster is waiting for members; see 'dog cluster health'")
 
     def refuse_incomplete(self, name: bytes, tag: bytes, snap_id: int) -> None:
         """Refuses a volume that is being filled. Its snapshots are complete.
