@@ -186,7 +186,6 @@ def test_core_knows_no_plugin():
         "etcd3",
         "pysyncobj",
         "pyeclib",
-        "zfec",
     ]
     sources = sorted(CORE.rglob("*.py"))
 

@@ -1,26 +1,25 @@
 """Erasure coding: the kit, and the bytes of the original."""
 
-import os
 import random
+from functools import reduce
+from operator import xor
 
 import pytest
 from tests.support.vectors import vectors
 
 from sheepdog.api import ConfigError
 from sheepdog.testing.kits.redundancy import RedundancyKit, StoredObject
-from sheepdog_redundancy_ec.coders import CODERS, CoderUnavailable, make_coder
-from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices
+from sheepdog_redundancy_ec.galois import invert_matrix, make_code, multiply, multiply_matrices, product_table
 from sheepdog_redundancy_ec.scheme import PART_BYTES, ErasureFactory, unpack_policy
 
 
-@pytest.fixture(scope="module", params=list(CODERS))
-def coder(request):
-    try:
-        return make_coder(request.param)
-    except CoderUnavailable as error:
-        if os.environ.get("CI") and request.param != "zfec":
-            pytest.fail(f"{request.param} must work in CI: {error}")
-        pytest.skip(f"{request.param}: {error}")
+def model(code, rows):
+    """The parity shards in plain Python: multiplication by ``bytes.translate``, and addition by XOR."""
+    parity = []
+    for factors in code.parity_rows:
+        products = (row.translate(product_table(factor)) for factor, row in zip(factors, rows, strict=True))
+        parity.append(reduce(xor, map(int.from_bytes, products)).to_bytes(len(rows[0])))
+    return parity
 
 
 class TestErasureConforms(RedundancyKit):
@@ -28,8 +27,8 @@ class TestErasureConforms(RedundancyKit):
     forbidden = ((0x22, 5), (0x22, 7), (0x11, 31), (0x30, 6), (0x31, 7), (0, 3))
 
     @pytest.fixture
-    def factory(self, coder):
-        return ErasureFactory(coder)
+    def factory(self):
+        return ErasureFactory()
 
 
 def policy_of(data, parity):
@@ -49,23 +48,23 @@ def test_matrix_rows():
         assert [row.hex() for row in make_code(data, parity).parity_rows] == expected
 
 
-def test_known_stripe(coder):
+def test_known_stripe():
     """The 4:2 parity of a counting stripe is the one that the original computes."""
     stripe = bytes(i % 256 for i in range(512))
 
-    writes = ErasureFactory(coder).scheme(0x22, 6).split(stripe, offset_bytes=0)
+    writes = ErasureFactory().scheme(0x22, 6).split(stripe, offset_bytes=0)
 
     assert bytes(writes[4].data[:8]).hex() == "d4d5d6d7d0d1d2d3"
     assert bytes(writes[5].data[:8]).hex() == "7d7c7f7e79787b7a"
 
 
-def test_vectors(coder):
+def test_vectors():
     """Every recorded code gives the original's parity, shard for shard."""
     recorded = vectors()["erasure"]
     assert recorded["stripe_bytes"] == 512
     for code in recorded["codes"]:
         data, parity = code["data"], code["parity"]
-        scheme = ErasureFactory(coder).scheme(int(code["policy_byte"], 16), data + parity)
+        scheme = ErasureFactory().scheme(int(code["policy_byte"], 16), data + parity)
         for name, expected in code["parity_strips"].items():
             stripe = bytes.fromhex(recorded["inputs"][name])
             writes = scheme.split(stripe, offset_bytes=0)
@@ -77,47 +76,46 @@ def test_vectors(coder):
 
 @pytest.mark.parametrize("data", [2, 4, 8, 16])
 @pytest.mark.parametrize("parity", [1, 2, 15])
-def test_coders_agree(coder, data, parity):
-    """What one coder writes is to the byte what plain Python writes, also over many stripes."""
+def test_agrees_with_the_model(data, parity):
+    """The parity is to the byte what plain Python computes, also over many stripes."""
     content = bytes(i * 31 % 253 for i in range(512 * 40))
-    policy = policy_of(data, parity)
 
-    ours = ErasureFactory(coder).scheme(policy, data + parity).split(content, offset_bytes=0)
-    plain = ErasureFactory(make_coder("python")).scheme(policy, data + parity).split(content, offset_bytes=0)
+    writes = ErasureFactory().scheme(policy_of(data, parity), data + parity).split(content, offset_bytes=0)
 
-    assert [bytes(write.data) for write in ours] == [bytes(write.data) for write in plain]
+    shards = [bytes(write.data) for write in writes]
+    assert shards[data:] == model(make_code(data, parity), shards[:data])
 
 
 @pytest.mark.parametrize("data", [2, 4, 16])
 @pytest.mark.parametrize("length", [PART_BYTES, PART_BYTES + 512, 6 * PART_BYTES - 512])
-def test_encoded_in_parts(coder, data, length):
+def test_encoded_in_parts(data, length):
     """A long write that is encoded in parts gives the same shards as one that is encoded whole."""
     content = random.Random(length).randbytes(length)
     width = 512 // data
     rows = [b"".join(content[at : at + width] for at in range(k * width, length, 512)) for k in range(data)]
 
-    writes = ErasureFactory(coder).scheme(policy_of(data, 2), data + 2).split(content, offset_bytes=1024)
+    writes = ErasureFactory().scheme(policy_of(data, 2), data + 2).split(content, offset_bytes=1024)
 
-    assert [bytes(write.data) for write in writes] == rows + make_coder("python").encode(make_code(data, 2), rows)
+    assert [bytes(write.data) for write in writes] == rows + model(make_code(data, 2), rows)
     assert {write.offset_bytes for write in writes} == {1024 // data}
 
 
 @pytest.mark.parametrize("data", [2, 4, 8, 16])
-def test_units_encoded_in_parts(coder, data):
+def test_units_encoded_in_parts(data):
     """Every code has a stripe unit of 4 KiB, and a long write puts each unit where the data model says."""
     content = random.Random(data).randbytes(2 * PART_BYTES + data * 4096)
     rows = [b"".join(content[at : at + 4096] for at in range(k * 4096, len(content), data * 4096)) for k in range(data)]
-    scheme = ErasureFactory(coder).scheme(policy_of(data, 2), data + 2).with_unit(4096)
+    scheme = ErasureFactory().scheme(policy_of(data, 2), data + 2).with_unit(4096)
 
     writes = scheme.split(content, offset_bytes=3 * data * 4096)
 
-    assert [bytes(write.data) for write in writes] == rows + make_coder("python").encode(make_code(data, 2), rows)
+    assert [bytes(write.data) for write in writes] == rows + model(make_code(data, 2), rows)
     assert {write.offset_bytes for write in writes} == {3 * 4096}
 
 
-def test_every_loss_of_two_of_six(coder):
+def test_every_loss_of_two_of_six():
     """4:2 survives the loss of any two shards, whole and in part."""
-    scheme = ErasureFactory(coder).scheme(0x22, 6)
+    scheme = ErasureFactory().scheme(0x22, 6)
     stored = StoredObject(scheme)
     stored.fill(seed=11)
     for first in range(6):
@@ -128,9 +126,9 @@ def test_every_loss_of_two_of_six(coder):
             assert stored.read(700, 1111, left) == stored.plain[700:1811]
 
 
-def test_degraded_read_is_narrow(coder):
+def test_degraded_read_is_narrow():
     """A lost shard costs d short reads, not whole stripes of everything."""
-    scheme = ErasureFactory(coder).scheme(0x22, 6)
+    scheme = ErasureFactory().scheme(0x22, 6)
 
     plan = scheme.plan_read(10, 20, [1, 2, 3, 4])
 

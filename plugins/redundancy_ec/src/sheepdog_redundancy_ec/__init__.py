@@ -2,8 +2,7 @@
 
 The code is systematic Reed-Solomon over GF(2^8), byte for byte the one of the original (``galois`` builds its matrix).
 Objects are cut into stripes of d units (``scheme``): stripes of 512 bytes as in the original, or units of the size that
-core asks for. The fastest installed coder does the arithmetic (``coders``): ISA-L from the pyeclib wheel or from
-Debian, else zfec, else plain Python. All give the same bytes.
+core asks for. ISA-L, from the pyeclib wheel or from the system, does the arithmetic (``coders``).
 """
 
 from __future__ import annotations
@@ -16,5 +15,5 @@ SHEEPDOG_API = (1, 1)
 
 @hookimpl
 def sheepdog_redundancy() -> RedundancyFactory:
-    """Erasure coding with the fastest coder that is installed."""
+    """Erasure coding by ISA-L."""
     return ErasureFactory()

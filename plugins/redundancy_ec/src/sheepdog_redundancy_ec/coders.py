@@ -1,61 +1,29 @@
-"""The implementations of the arithmetic: ISA-L, zfec and plain Python. All give the same bytes.
+"""The arithmetic of the code, which multiplies shards by a matrix.
 
-A coder only multiplies shards by a matrix. ISA-L is preferred: 4+2 encodes at about 11 GB/s on
-one core, against 0.9 for zfec and 0.2 for plain Python. It is called through ctypes, which releases the GIL meanwhile.
-Each coder is tested on a known stripe before it is used.
+ISA-L encodes 4+2 at about 11 GB/s on one core. It is called through ctypes, which releases the GIL meanwhile.
 """
 
 from __future__ import annotations
 
 import ctypes
-import importlib
-import logging
-from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Mapping, Sequence
+from functools import cache, lru_cache
 
-from sheepdog.api import Buffer, new_strips
+from sheepdog.api import Buffer, ConfigError, new_strips
 from sheepdog_redundancy_ec import isal
-from sheepdog_redundancy_ec.galois import Code, Matrix, make_code, product_table
-
-logger = logging.getLogger(__name__)
+from sheepdog_redundancy_ec.galois import Code, Matrix, make_code, multiply_matrices
 
 
-class CoderUnavailable(Exception):
-    """The library is not installed, or computes wrong results."""
-
-
-class Coder(ABC):
+class Coder:
     """Computes shards from other shards. Thread-safe. All shards of one call have the same length."""
 
-    name: str
-
-    @abstractmethod
-    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
-        """The parity shards of the d data shards, in order."""
-
-    @abstractmethod
-    def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
-        """The wanted shards, in that order, from any d others."""
-
-    def complete(self, code: Code, shards: memoryview, length: int, distance: int) -> None:
-        """Writes the parity shards after the data shards in ``shards``, where one begins every ``distance`` bytes."""
-        places = [shards[at : at + length] for at in range(0, (code.data + code.parity) * distance, distance)]
-        for place, parity in zip(places[code.data :], self.encode(code, places[: code.data]), strict=True):
-            place[:] = parity
-
-
-class IsalCoder(Coder):
-    """Intel ISA-L through ctypes."""
-
-    name = "isa-l"
-
     def __init__(self) -> None:
+        """:raises ConfigError: ISA-L is missing."""
         try:
             library = isal.load()
         except OSError as error:
-            raise CoderUnavailable(str(error)) from error
+            raise ConfigError(f"erasure coding needs ISA-L ({error}); try: apt-get install libisal2") from error
         self._init_tables, self._encode_data = library.ec_init_tables, library.ec_encode_data
         self._tables = lru_cache(maxsize=256)(self._make_tables)
 
@@ -81,15 +49,18 @@ class IsalCoder(Coder):
         return list(results)
 
     def complete(self, code: Code, shards: memoryview, length: int, distance: int) -> None:
+        """Writes the parity shards after the data shards in ``shards``, where one begins every ``distance`` bytes."""
         span = (code.data + code.parity) * distance
         assert 0 < length <= distance and span - distance + length <= len(shards), (length, distance, len(shards))
         first = _address(shards)
         self._compute(code.parity_rows, range(first, first + span, distance), length)
 
     def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
+        """The parity shards of the d data shards, in order."""
         return self._combine(code.parity_rows, shards)
 
     def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
+        """The wanted shards, in that order, from any d others."""
         sources = tuple(sorted(parts))[: code.data]
         return self._combine(code.recipe(sources, tuple(wanted)), [parts[index] for index in sources])
 
@@ -105,92 +76,14 @@ def _address(memory: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
-class ZfecCoder(Coder):
-    """zfec, whose matrix is the same."""
+@cache
+def tested_coder() -> Coder:
+    """The coder, after a test on a known stripe.
 
-    name = "zfec"
-
-    def __init__(self) -> None:
-        try:
-            zfec = importlib.import_module("zfec")
-        except ImportError as error:
-            raise CoderUnavailable(str(error)) from error
-        self._encoder = lru_cache(maxsize=64)(zfec.Encoder)
-        self._decoder = lru_cache(maxsize=64)(zfec.Decoder)
-
-    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
-        total = code.data + code.parity
-        return list(self._encoder(code.data, total).encode(list(shards), list(range(code.data, total))))
-
-    def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
-        total = code.data + code.parity
-        sources = sorted(parts)[: code.data]
-        data = self._decoder(code.data, total).decode([parts[index] for index in sources], sources)
-        return list(self._encoder(code.data, total).encode(data, list(wanted)))
-
-
-class PythonCoder(Coder):
-    """No library at all: multiplication by ``bytes.translate``, addition by XOR of long integers."""
-
-    name = "python"
-
-    def _combine(self, rows: Matrix, shards: Sequence[Buffer]) -> list[Buffer]:
-        length = len(shards[0])
-        plain = [bytes(shard) for shard in shards]
-        results: list[Buffer] = []
-        for row in rows:
-            total = 0
-            for factor, shard in zip(row, plain, strict=True):
-                if factor:
-                    total ^= int.from_bytes(shard.translate(product_table(factor)), "little")
-            results.append(total.to_bytes(length, "little"))
-        return results
-
-    def encode(self, code: Code, shards: Sequence[Buffer]) -> list[Buffer]:
-        return self._combine(code.parity_rows, shards)
-
-    def reconstruct(self, code: Code, parts: Mapping[int, Buffer], wanted: Sequence[int]) -> list[Buffer]:
-        sources = tuple(sorted(parts))[: code.data]
-        return self._combine(code.recipe(sources, tuple(wanted)), [parts[index] for index in sources])
-
-
-CODERS: Mapping[str, Callable[[], Coder]] = {
-    coder.name: coder
-    for coder in (IsalCoder, ZfecCoder, PythonCoder)  # fastest first
-}
-
-
-def make_coder(name: str) -> Coder:
-    """Creates a coder and tests it on a known stripe.
-
-    :raises CoderUnavailable: it is not installed, or computes wrong results and must not be used.
+    :raises ConfigError: ISA-L is missing, or computes wrong results and must not be used.
     """
-    coder = CODERS[name]()
-    code = make_code(4, 2)
-    data = bytes(i % 251 for i in range(512))
-    shards: list[Buffer] = [data[i : i + 128] for i in range(0, 512, 128)]
-    reference = PythonCoder().encode(code, shards)
-    parity = coder.encode(code, shards)
-    completed = memoryview(bytearray(data + bytes(256)))
-    coder.complete(code, completed, 128, 128)
-    if [bytes(shard) for shard in parity] != reference or completed[512:] != b"".join(reference):
-        raise CoderUnavailable(f"{name} encodes a known stripe wrongly")
-    lost = coder.reconstruct(code, {0: shards[0], 2: shards[2], 4: parity[0], 5: parity[1]}, [1, 3])
-    if [bytes(shard) for shard in lost] != [shards[1], shards[3]]:
-        raise CoderUnavailable(f"{name} decodes a known stripe wrongly")
+    coder, code = Coder(), make_code(4, 2)
+    shards = [bytes(at % 251 for at in range(first, first + 128)) for first in range(0, 512, 128)]
+    if list(map(bytes, coder.encode(code, shards))) != list(multiply_matrices(code.parity_rows, shards)):
+        raise ConfigError("ISA-L encodes a known stripe wrongly; install pyeclib or libisal2 again")
     return coder
-
-
-@lru_cache(maxsize=1)
-def fastest_coder() -> Coder:
-    """The first of ``CODERS`` that works here."""
-    for name in CODERS:
-        try:
-            coder = make_coder(name)
-        except CoderUnavailable as error:
-            logger.info("erasure coder %s not used: %s", name, error)
-            continue
-        level = logging.DEBUG if name == IsalCoder.name else logging.WARNING
-        logger.log(level, "erasure coding uses %s", name)
-        return coder
-    raise AssertionError("the coder in plain Python works everywhere")

@@ -21,7 +21,7 @@ from sheepdog.api import (
     new_strips,
     scatter_strip,
 )
-from sheepdog_redundancy_ec.coders import Coder, fastest_coder
+from sheepdog_redundancy_ec.coders import Coder, tested_coder
 from sheepdog_redundancy_ec.galois import POLYNOMIAL, make_code
 
 STRIPE_BYTES = 512  # of the classic layout
@@ -216,13 +216,7 @@ class ErasureScheme(RedundancyScheme):
 
 
 class ErasureFactory(RedundancyFactory):
-    """Makes d:p schemes.
-
-    :param coder: does the arithmetic; ``None`` for the fastest one that works here.
-    """
-
-    def __init__(self, coder: Coder | None = None) -> None:
-        self._coder = coder
+    """Makes d:p schemes."""
 
     def accepts(self, policy: int) -> bool:
         try:
@@ -235,4 +229,4 @@ class ErasureFactory(RedundancyFactory):
         data, parity = unpack_policy(policy)
         if shards != data + parity:
             raise ConfigError(f"policy {data}:{parity} has {data + parity} shards, not {shards}")
-        return ErasureScheme(data, parity, self._coder or fastest_coder())
+        return ErasureScheme(data, parity, tested_coder())
