@@ -200,7 +200,7 @@ async def test_a_name_is_free_after_an_interrupted_deletion(sheep, whole, monkey
 async def test_a_put_that_cannot_begin_maps_no_block(sheep):
     """The census takes a mapped block that does not exist for a lost one, and no sheep would know of this one."""
     await sheep.put(b"first", b"data")
-    before, victim = sheep.hypervolumes.named("a/c"), sheep.another(1)
+    before, victim = set(sheep.hypervolumes.named("a/c")), sheep.another(1)
 
     async def page_is_away(method, block):
         if method == "write":

@@ -11,6 +11,7 @@ from sheepdog.daemon.config import JournalConfig, SheepConfig
 from sheepdog.daemon.data.storage.identity_files import DiskRecord
 from sheepdog.daemon.data.storage.storedir import StoreDirectory
 from sheepdog.daemon.data.storage.undo_memory import CodedChange, Record
+from sheepdog.daemon.edges.object_store.adapter import adapted
 from sheepdog.daemon.edges.opening import LocalStores
 from sheepdog.daemon.repair.recovery.disk_return import DiskReturn
 from sheepdog.model.clusterinfo import ClusterFlag, DiskConfig
@@ -49,7 +50,7 @@ class Node:
 
     @staticmethod
     def open_alone(path, _):
-        return plugins.make_object_store("packs", StoreOptions((path,)))
+        return adapted(plugins.make_object_store("packs", StoreOptions((path,))))
 
     def change(self, *, whole):
         """Returns the undo record, and the shard's content after the change."""

@@ -1,7 +1,6 @@
 """The group commit of ``Shards``."""
 
 import os
-from types import SimpleNamespace
 
 import pytest
 
@@ -85,7 +84,7 @@ def test_only_plain_writes_wait_for_others(shards, workers, change):
     if change == "creation":
         shards.try_create(KEYS[0], 0, b"x", BLOCK, True)
     elif change == "copy":
-        shards._own = SimpleNamespace(try_share=lambda *_: True)  # only packs share blocks
+        shards.store.replicas.try_share = lambda *_: True  # only packs share blocks
         shards.try_share(KEYS[0], KEYS[1], BLOCK, 0)
     shards.commit(ShardKey(inode_oid(1)) if change == "map write" else KEYS[0], lambda *_: None)
 
@@ -119,7 +118,7 @@ def test_a_closed_gate_refuses_a_change_of_a_coded_shard(shards, workers):
 
 def test_only_replicas_are_created_on_the_loop(shards):
     """A new erasure-coded shard must first cancel the entries that the log has for the former one."""
-    shards._own = SimpleNamespace(try_create=lambda *_: True)  # only packs can
+    shards.store.replicas.try_create = lambda *_: True  # only packs can
 
     assert shards.try_create(KEYS[0], 0, b"x", BLOCK, True) == 0
     assert shards.try_create(ShardKey(KEY.oid, 0), 0, b"x", BLOCK, True) is None

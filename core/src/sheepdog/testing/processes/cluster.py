@@ -65,6 +65,7 @@ POLL_S = 0.05
 SETUPS = {"classic": ("local", "tcp"), "init": ("raft", "tls")}
 """The default driver and transport of each setup."""
 
+PACKS_TESTING = "sheepdog_store_packs.testing"
 COMMIT_S = 10.0
 _SHARD_NAME = re.compile(r"([0-9a-f]{16})(?:_(\d+))?")
 
@@ -302,7 +303,7 @@ class SheepCluster:
             sheep.release()
         self._services.close()
         with suppress(ImportError):  # the store is a plugin
-            import_module("sheepdog_store_packs.testing").forget_kept_writes(self.base)
+            import_module(PACKS_TESTING).forget_kept_writes(self.base)
         if self._owns_base:
             shutil.rmtree(self.base, ignore_errors=True)
 
@@ -538,7 +539,7 @@ class SheepCluster:
         if places and sheep.running:
             with suppress(SheepdogError, OSError), self.connect(index, timeout_s=COMMIT_S) as connection:
                 connection.request(THIN, variant=bytes([ThinOrder.STATUS]), data_length=1024)
-        return [shard for place in places for shard in import_module(f"{__package__}.packs").packed_shards(place)]
+        return [shard for place in places for shard in import_module(PACKS_TESTING).packed_shards(place)]
 
     def logs(self) -> str:
         """The ends of all logs."""
