@@ -520,7 +520,7 @@ def test_lost_checksums_are_replaced_soon(on_disk, cause):
             store._disks.open[0].checkpoint()
             for path in directory.glob("*.sums"):
                 path.write_bytes(b"rotten")
-            store.checked.integrity.check()
+            store.integrity.check()
         assert not store.known(key)
 
         await trio.sleep(2 * CATCH_UP_S)

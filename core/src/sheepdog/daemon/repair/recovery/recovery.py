@@ -110,8 +110,8 @@ class Recovery:
         index, reader, writer, unproven, pace = shared.index, shared.reader, shared.writer, shared.unproven, shared.pace
         self._state, self._placer, self._spawn = state, placer, spawn
         self._causes, self._run = causes, run = Causes(), RunState()
-        self.shared, self.pace, own_ring = shared, shared.pace, partial(_ring_or_none, ring_of)
-        self._allowance = Allowance(shared.clock, answered, self.whole)
+        self.shared, self.pace, own_ring = shared, pace, partial(_ring_or_none, ring_of)
+        self._allowance = Allowance(clock, answered, self.whole)
         announce = partial(self._announce, announce)
 
         def release(key: ShardKey) -> bool:
@@ -121,129 +121,54 @@ class Recovery:
         answers = VersionServer(shared, state, shards, index, reader, unproven, pace)
         self.batches = batches = Batches(shared, state, shards, placer, executor, batcher, index, unproven, ask, pace)
         self.finder = finder = Finder(
-            shared,
-            state,
-            shards,
-            peers,
-            executor,
-            reader,
-            ask,
-            pace,
-            ring_of,
+            shared, state, shards, peers, executor, reader, ask, pace, ring_of,
             lambda *asked: gateway().striped.undo.missed(*asked),
-        )
+        )  # fmt: skip
         self._references = references = ReferenceChecker(shared, state, batcher, gateway)
         self._salvage = salvage = Salvage(
             shared, state, shards, executor, index, reader, unproven, ask, finder, references
         )
-        standby_shards, self._copier = (
-            StandbyShards(shared, shards, executor, writer, finder, release),
-            BlockCopier(state, shards, placer, executor, writer, ask, pace, release),
-        )
+        standby_shards = StandbyShards(shared, shards, executor, writer, finder, release)
+        self._copier = BlockCopier(state, shards, placer, executor, writer, ask, pace, release)
         self.missing = missing = Missing(
-            shared,
-            state,
-            shards,
-            placer,
-            peers,
-            executor,
-            batcher,
-            spawn,
-            index,
-            writer,
-            pace,
-            references,
-            finder,
-            salvage,
-            standby_shards,
-            causes.wake,
-            self._finish,
-        )
+            shared, state, shards, placer, peers, executor, batcher, spawn, index, writer, pace, references, finder,
+            salvage, standby_shards, causes.wake, self._finish,
+        )  # fmt: skip
         shared.disputed.request_resync = missing.request_resync
         patcher = Patcher(shared, executor, finder, references, batches)
         resyncer = Resyncer(
-            shared,
-            state,
-            shards,
-            placer,
-            executor,
-            batcher,
-            spawn,
-            writer,
-            unproven,
-            pace,
-            missing,
-            references,
-            finder,
-            patcher,
-            salvage,
-            inspect_all,
-        )
+            shared, state, shards, placer, executor, batcher, spawn, writer, unproven, pace, missing, references,
+            finder, patcher, salvage, inspect_all,
+        )  # fmt: skip
         self.resyncer = None if shared.is_gateway else resyncer
 
         # The phases of a recovery.
-        self._record = ChangeRecord(shared.state, shared.shards, shared, logs)
+        self._record = ChangeRecord(state, shards, shared, logs)
         self._marker = marker = StaleMarker(shared, state, shards, placer, executor, index, writer, finder.ring)
         self._lister = lister = Lister(
-            shared,
-            state,
-            shards,
-            placer,
-            peers,
-            executor,
-            index,
-            ask,
-            finder,
+            shared, state, shards, placer, peers, executor, index, ask, finder,
             lambda *who: gateway().primary.former.met(*who),
-        )
+        )  # fmt: skip
         self.sweeper = Sweeper(
             state, shards, placer, executor, batcher, spawn, self.whole, references, finder, lister, confirm
         )
-        purger, crowding = (
-            Purger(shared, state, shards, placer, executor, index, finder, references, batches),
-            Crowding(shared, state, shards, placer, executor, clock, index),
-        )
+        purger = Purger(shared, state, shards, placer, executor, index, finder, references, batches)
+        crowding = Crowding(shared, state, shards, placer, executor, clock, index)
         self._deferral = deferral = Deferral(state, placer, executor, clock, index, delay_s)
         self._passes = passes = Passes(shared, pace, missing, batches, marker, crowding)
         self._catch_up = catch_up = CatchUp(
-            shared,
-            state,
-            shards,
-            executor,
-            clock,
-            spawn,
-            ask,
-            marker,
-            self._copier,
-            missing,
-            passes,
-            own_ring,
+            shared, state, shards, executor, clock, spawn, ask, marker, self._copier, missing, passes, own_ring,
             purger.make_room,
-        )
+        )  # fmt: skip
         self._returning = returning = Returning(
             shared, state, shards, placer, executor, writer, ask, marker, catch_up, own_ring
         )
         self._saved = saved = SavedProgress(shared, state, shards, executor, spawn, index, unproven, marker)
         self.absent_data = absent_data = AbsentData(shared, state, own_ring, has_data, former_addresses)
         self._planner = planner = Planner(
-            shared,
-            state,
-            shards,
-            executor,
-            clock,
-            pace,
-            causes,
-            run,
-            marker,
-            catch_up,
-            lister,
-            missing,
-            references,
-            crowding,
-            deferral,
-            passes,
-            finder.ring,
-        )
+            shared, state, shards, executor, clock, pace, causes, run, marker, catch_up, lister, missing, references,
+            crowding, deferral, passes, finder.ring,
+        )  # fmt: skip
         self._fetch_loop = loop = FetchLoop(
             shared, state, clock, causes, run, missing, passes, deferral, purger, catch_up, announce, withdraw
         )
@@ -284,19 +209,9 @@ class Recovery:
         """Returns what stages shards here. A gateway has none."""
         shared = self.shared
         staging = Staging(
-            shared,
-            shared.state,
-            shared.shards,
-            shared.placer,
-            shared.peers,
-            shared.executor,
-            shared.spawn,
-            shared.writer,
-            shared.pace,
-            scheme_of,
-            objects,
-            lambda: self.shared.generation if self.whole() else None,
-        )
+            shared, shared.state, shared.shards, shared.placer, shared.peers, shared.executor, shared.spawn,
+            shared.writer, shared.pace, scheme_of, objects, lambda: self.shared.generation if self.whole() else None,
+        )  # fmt: skip
         return None if self.shared.is_gateway else staging
 
     # ---- for the control plane
