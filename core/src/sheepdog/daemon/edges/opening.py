@@ -129,6 +129,7 @@ class LocalStores:
         self._base, place = config.base, journal_directory(config)
         note_journal_place(config.base, None if place == config.base else place)
         self.first = self._with_log(store)
+        logger.debug("opened the store %s below %s", type(store.engine).__name__, type(store.log).__name__)
 
     @property
     def has_lost(self) -> bool:
