@@ -11,13 +11,14 @@ from functools import partial
 from sheepdog.contracts.stopped_disks import ShardContent, ShardVersion, Trust
 from sheepdog.contracts.store import Buffer, ShardKey, Staged
 from sheepdog.daemon.data.storage.block_sums import INSIDE, block_count
+from sheepdog.daemon.data.storage.local_store import Abilities
 from sheepdog.errors import ObjectNotFound
 
 
 class Overlay:
     """A store over the node's shards. It keeps the contract of ``ObjectStore``, except that nothing is durable."""
 
-    log = checksummed = None
+    log, abilities = None, Abilities()
     """As in ``LocalStore``: a rollback is not logged, and frees no space."""
 
     def __init__(self) -> None:
