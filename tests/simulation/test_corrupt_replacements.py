@@ -139,13 +139,13 @@ def test_disk_that_awaits_its_repair(stores, purge, monkeypatch):
     async def scenario(simulation):
         key = await handed_over(simulation, stores, purge, "1")
         with monkeypatch.context() as patch:
-            patch.setattr(stores[3].integrity, "repair", postponed)
+            patch.setattr(stores[3].engine.integrity, "repair", postponed)
             stores[3].engine._disks.open[0].alarm.ring("a pack is missing")
             purge.append(True)
             await trio.sleep(30)
             assert key in stale({number: stores[number] for number in range(3)})
 
-        await simulation.until(lambda: not stores[3].integrity.alarmed and not stale(stores), "the cleanup", 700)
+        await simulation.until(lambda: not stores[3].engine.integrity.alarmed and not stale(stores), "the cleanup", 700)
 
     run(scenario, setup="init")
 

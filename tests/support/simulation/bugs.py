@@ -22,12 +22,14 @@ class _Collector(logging.Handler):
 
 @contextmanager
 def raising_logged_bugs() -> Iterator[None]:
-    """Raises the first unexpected exception that a sheep logged in the block, in place of any later failure."""
-    collector, logger = _Collector(), logging.getLogger("sheepdog")
-    logger.addHandler(collector)
+    """Raises the first unexpected exception that a sheep or a fake logged in the block, in place of any later one."""
+    collector, loggers = _Collector(), [logging.getLogger(name) for name in ("sheepdog", "tests.support")]
+    for logger in loggers:
+        logger.addHandler(collector)
     try:
         yield
     finally:
-        logger.removeHandler(collector)
+        for logger in loggers:
+            logger.removeHandler(collector)
         if collector.first is not None:
             raise collector.first
