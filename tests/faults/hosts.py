@@ -187,13 +187,15 @@ class Hosts:
 
     # ---- commands
 
-    def run(self, host: int, *words: str, timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, host: int, *words: str, timeout_s: float = COMMAND_S, stdin: str = ""
+    ) -> subprocess.CompletedProcess[str]:
         """Runs ``sheep`` or ``dog`` on a host. A command that takes too long ends with ``TIMED_OUT``."""
         command = self._command(host, *words)
         environment = {**os.environ, "SHEEPDOG_CONFIG": str(self.config(host))}
         try:
             return subprocess.run(
-                command, env=environment, input="", capture_output=True, text=True, timeout=timeout_s, check=False
+                command, env=environment, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False
             )
         except subprocess.TimeoutExpired:
             return subprocess.CompletedProcess(command, TIMED_OUT, "", f"no answer within {timeout_s:.0f} s")

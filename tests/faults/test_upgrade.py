@@ -15,6 +15,7 @@ from .upgrades import guests, install_release, restart_with, upgrade_stopped
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 MEMBERS = range(3)
+DATA = "data" * (2 << 20)
 VOLUMES = {0: "copies", 1: "coded", 2: "clone"}
 SETTINGS = (
     "vdi label copies team=web", "vdi limit copies --iops 5000", "vdi schedule coded --daily 7 --skip-missed",
@@ -128,7 +129,9 @@ def test_settings_become_tables(hosts: Hosts) -> None:
     """A move is under way, and one host has missed the last change."""
     make_volumes(hosts)
     make_settings(hosts)
-    dog(hosts, "cluster recover disable")  # holds the move up
+    hosts.run(1, "dog", "vdi", "write", "copies", "0", str(len(DATA)), stdin=DATA).check_returncode()
+    dog(hosts, "vdi snapshot -s full copies")
+    dog(hosts, "cluster recover disable")  # holds up the move of a snapshot that has objects
     dog(hosts, "vdi move copies -c 2:1 --no-wait")
     hosts.stop(0, number=signal.SIGTERM)
     dog(hosts, "vdi label clone made=last")
@@ -144,6 +147,7 @@ def test_settings_become_tables(hosts: Hosts) -> None:
     (move,) = (job for job in json.loads(dog(hosts, "cluster jobs --all --json")) if job["id"].startswith("move-"))
     dog(hosts, f"cluster jobs --wait {move['id']}")
     check_settings(hosts, 0)
+    assert dog(hosts, f"vdi read -s full copies 0 {len(DATA)}") == DATA
     assert "thief" in (hosts.base / "host2/data/access").read_text(errors="replace")
     dog(hosts, "vdi trash restore binned")
     assert dog(hosts, "vdi label binned") == "was=here\n"
